@@ -13,13 +13,13 @@ fix: fmt-dashboard
 
 # Formats the sources of the dashboard; needs npm. `.ci/run` uses the same version.
 fmt-dashboard mode="--write":
-    npx --yes prettier@3.10.3 --log-level warn {{mode}} runtime/gateway/ui
+    npx --yes prettier@3.10.3 --log-level warn {{mode}} runtime/operate/gateway/ui
 
 # Every execution of what threads share; prints how many there were of each model.
 loom:
     CARGO_TARGET_DIR=target/loom RUSTFLAGS="--cfg tidings_loom" cargo test -p tidings-types --release --lib --locked sync -- --nocapture
 
-# The messages for wrong signatures of handlers. Run it after a change of the public traits; it needs the compiler in runtime/tidings/tests/ui/rustc-version.
+# The messages for wrong signatures of handlers. Run it after a change of the public traits; it needs the compiler in runtime/sdk/tidings/tests/ui/rustc-version.
 compiler-errors:
     cargo test --test authoring -- --ignored
 

@@ -9,31 +9,32 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 24] = [
-    ("runtime/types", "tidings-types"),
-    ("runtime/api", "tidings-api"),
-    ("runtime/schema", "tidings-schema"),
+const LAYERS: [(&str, &str); 25] = [
+    ("runtime/base/types", "tidings-types"),
+    ("runtime/base/api", "tidings-api"),
+    ("runtime/base/schema", "tidings-schema"),
     ("cluster-config", "tidings-config"),
-    ("runtime/cloudevents", "tidings-cloudevents"),
-    ("runtime/resources", "tidings-resources"),
-    ("runtime/log", "tidings-log"),
-    ("runtime/store", "tidings-store"),
-    ("runtime/state", "tidings-state"),
-    ("runtime/replica", "tidings-replica"),
-    ("runtime/backup", "tidings-backup"),
-    ("runtime/core", "tidings-core"),
-    ("runtime/link", "tidings-link"),
-    ("runtime/node", "tidings-node"),
-    ("runtime/admin", "tidings-admin"),
-    ("runtime/gateway", "tidings-gateway"),
-    ("runtime/tidings/derive", "tidings-derive"),
-    ("runtime/tidings", "tidings"),
-    ("runtime/bridges", "tidings-bridges"),
-    ("runtime/verify", "tidings-verify"),
-    ("runtime/client", "tidings-client"),
-    ("runtime/command", "tidings-command"),
-    ("runtime/devtools", "tidings-devtools"),
-    ("runtime/cli", "tidings-cli"),
+    ("runtime/base/cloudevents", "tidings-cloudevents"),
+    ("runtime/base/resources", "tidings-resources"),
+    ("runtime/storage/log", "tidings-log"),
+    ("runtime/storage/store", "tidings-store"),
+    ("runtime/storage/state", "tidings-state"),
+    ("runtime/storage/replica", "tidings-replica"),
+    ("runtime/storage/backup", "tidings-backup"),
+    ("runtime/engine/core", "tidings-core"),
+    ("runtime/engine/link", "tidings-link"),
+    ("runtime/engine/node", "tidings-node"),
+    ("runtime/operate/admin", "tidings-admin"),
+    ("runtime/operate/gateway", "tidings-gateway"),
+    ("runtime/sdk/derive", "tidings-derive"),
+    ("runtime/sdk/tidings", "tidings"),
+    ("runtime/sdk/bridges", "tidings-bridges"),
+    ("runtime/tools/checker", "tidings-checker"),
+    ("runtime/tools/client", "tidings-client"),
+    ("runtime/tools/launcher", "tidings-launcher"),
+    ("runtime/tools/command", "tidings-command"),
+    ("runtime/tools/devtools", "tidings-devtools"),
+    ("runtime/tools/cli", "tidings-cli"),
 ];
 
 /// A word, its replacement, and the folders or files where it is allowed outside tests.
@@ -45,8 +46,8 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ("Instant::now", "the clock of types/seam", &EDGES),
     ("SystemTime::now", "the clock of types/seam", &EDGES),
     ("tokio::spawn", "an actor, or a named runtime handle", &[]),
-    ("raft::", "the types of tidings-replica", &["runtime/replica/"]),
-    ("ractor::", "the handles of tidings-node", &["runtime/link/", "runtime/node/"]),
+    ("raft::", "the types of tidings-replica", &["runtime/storage/replica/"]),
+    ("ractor::", "the handles of tidings-node", &["runtime/engine/link/", "runtime/engine/node/"]),
     ("env::var", "tidings_config::load", &["cluster-config/"]),
 ];
 
@@ -57,7 +58,12 @@ const RETIRED: [(&str, &str, &[&str]); 6] = [
     (
         "mailbox",
         "subscription",
-        &["README.md", "ARCHITECTURE.md", "runtime/types/src/limits.rs", "runtime/node/"],
+        &[
+            "README.md",
+            "ARCHITECTURE.md",
+            "runtime/base/types/src/limits.rs",
+            "runtime/engine/node/",
+        ],
     ),
     ("seat", "inbox or permit", &[]),
     ("crew", "member workers", &[]),
@@ -85,25 +91,26 @@ const DESTRUCTIVE: [&str; 13] = [
 /// The files that name such a command and give no advice: they show the action that a user has chosen, or they
 /// concern the data of the demo or the header of a file.
 const NO_ADVICE: [&str; 4] = [
-    "runtime/gateway/ui/dialogs.js",
-    "runtime/cli/src/command/recover.rs",
-    "runtime/devtools/src/demo/cluster.rs",
-    "runtime/client/src/launcher/cluster.rs",
+    "runtime/operate/gateway/ui/dialogs.js",
+    "runtime/tools/cli/src/command/recover.rs",
+    "runtime/tools/devtools/src/demo/cluster.rs",
+    "runtime/tools/launcher/src/cluster.rs",
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 11] = [
-    "runtime/bridges/",
-    "runtime/link/",
-    "runtime/node/",
-    "runtime/gateway/",
-    "runtime/client/",
-    "runtime/command/",
-    "runtime/devtools/",
-    "runtime/cli/",
-    "runtime/store/benches/",
-    "runtime/log/src/thread.rs",
-    "runtime/log/src/disk/real.rs",
+const EDGES: [&str; 12] = [
+    "runtime/sdk/bridges/",
+    "runtime/engine/link/",
+    "runtime/engine/node/",
+    "runtime/operate/gateway/",
+    "runtime/tools/client/",
+    "runtime/tools/launcher/",
+    "runtime/tools/command/",
+    "runtime/tools/devtools/",
+    "runtime/tools/cli/",
+    "runtime/storage/store/benches/",
+    "runtime/storage/log/src/thread.rs",
+    "runtime/storage/log/src/disk/real.rs",
 ];
 
 /// The folders and texts at the top level to which the rules apply. Anything else there, such as the
@@ -148,7 +155,7 @@ fn crates_use_only_those_below() {
     // The fuzz targets may use every crate.
     for folder in crate_folders().into_iter().filter(|folder| folder != "tests/fuzz") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "verify", "log", "store", "state", "replica", "core"];
+        let cores = ["types", "checker", "log", "store", "state", "replica", "core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)
@@ -169,7 +176,7 @@ fn crates_use_only_those_below() {
         };
         for used in own_dependencies(&folder) {
             n_uses += 1;
-            let is_shown = folder == "runtime/devtools" && is_service(&used);
+            let is_shown = folder == "runtime/tools/devtools" && is_service(&used);
             if !below.contains(&used.as_str()) && !is_shown {
                 wrong.push(format!("{folder} must not use {used}"));
             }
@@ -393,9 +400,14 @@ fn checked_entries_exist() {
 fn stray_files_are_not_checked() {
     let top = Path::new(option_env!("CARGO_TARGET_TMPDIR").unwrap_or("/tmp"));
     let top = top.join(format!("tidy-checkout-{}", std::process::id()));
-    let own = ["README.md", "docs/http.md", "runtime/log/Cargo.toml", "runtime/log/src/lib.rs"];
+    let own = [
+        "README.md",
+        "docs/http.md",
+        "runtime/storage/log/Cargo.toml",
+        "runtime/storage/log/src/lib.rs",
+    ];
     let stray = "notes.md try.rs scratch/Cargo.toml scratch/src/main.rs .github/issue.md \
-        findings/a.sh runtime/log/src/._lib.rs runtime/log/target/out.rs";
+        findings/a.sh runtime/storage/log/src/._lib.rs runtime/storage/log/target/out.rs";
     for path in own.into_iter().chain(stray.split_whitespace()).map(|name| top.join(name)) {
         fs::create_dir_all(path.parent().expect("a file is in a folder")).expect("it is ours");
         fs::write(path, "").expect("the folder is ours");

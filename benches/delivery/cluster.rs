@@ -9,9 +9,9 @@ use tempfile::TempDir;
 use tidings::Event;
 use tidings::api::GroupInfo;
 use tidings_admin::handler_journal::now_us;
-use tidings_client::launcher::process::{NodeCommand, NodeProcess};
-use tidings_client::launcher::temporary::{self, TemporaryNode};
 use tidings_client::{Connection, JSON, PublishOutcome};
+use tidings_launcher::process::{NodeCommand, NodeProcess};
+use tidings_launcher::temporary::{self, TemporaryNode};
 use tokio::time::sleep;
 
 use crate::Failed;

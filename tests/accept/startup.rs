@@ -117,7 +117,7 @@ fn nodes_link_only_if_they_have_a_version_in_common() {
     assert_eq!(refusal_of_hello(&cluster, 1, 999), None);
 }
 
-/// Says hello to n1 as n3, with a range of versions. `runtime/link/src/hello.rs` has the layout.
+/// Says hello to n1 as n3, with a range of versions. `runtime/engine/link/src/hello.rs` has the layout.
 fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<String> {
     let identity = fs::read(cluster.file("n1", "data/IDENTITY")).unwrap();
     let hello = [

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use tidings_client::launcher::process::NodeProcess;
+use tidings_launcher::process::NodeProcess;
 
 use crate::harness::{eventually, secs, text_of};
 

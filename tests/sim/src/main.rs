@@ -8,8 +8,8 @@ use std::process::{Command, ExitCode};
 
 use clap::{Args as ClapArgs, Parser, Subcommand};
 use mimalloc::MiMalloc;
+use tidings_checker::history::Line;
 use tidings_sim::{Plan, RunFailure, Summary, crash, keep_panics, results, run, sweep};
-use tidings_verify::history::Line;
 
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;

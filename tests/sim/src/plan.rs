@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use tidings_checker::history::RunInfo;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::retention::Retention;
-use tidings_verify::history::RunInfo;
 
 use crate::fault::{self, Fault};
 use crate::net::Noise;

@@ -1,6 +1,6 @@
 //! The history of a run, for the checker.
 
-use tidings_verify::history::{HistoryEvent, Line};
+use tidings_checker::history::{HistoryEvent, Line};
 
 /// Lines of the history, with the current time.
 #[derive(Debug, Default)]

@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 
-use tidings_verify::history::Line;
-use tidings_verify::verdict::check;
+use tidings_checker::history::Line;
+use tidings_checker::verdict::check;
 
 use crate::plan::Plan;
 use crate::simulation::Simulation;

@@ -41,11 +41,11 @@ mod work;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tidings_checker::history::HistoryEvent;
 use tidings_core::{Input, Message};
 use tidings_replica::StepTime;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_verify::history::HistoryEvent;
 
 use crate::check::{Agreement, Leaders, Steps};
 use crate::event_queue::{EventQueue, ProcessEvent, SimEvent};

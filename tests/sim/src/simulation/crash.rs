@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::{io, mem};
 
+use tidings_checker::history::HistoryEvent;
 use tidings_core::producer::OpenBatches;
 use tidings_core::{Parts, Process, Task};
 use tidings_log::disk::{CrashOutcome, Survivors};
@@ -14,7 +15,6 @@ use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::TICK;
 use tidings_types::sync::ByteGate;
-use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Exit, Running, Store};

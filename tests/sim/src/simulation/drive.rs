@@ -1,13 +1,13 @@
 //! Drives a process like the PubSub actor of a real node: inputs in, outputs executed.
 
 use bytes::Bytes;
+use tidings_checker::history::HistoryEvent;
 use tidings_core::task::EventRead;
 use tidings_core::{Input, Message, Output, Task};
 use tidings_log::{DiskSpace, WriteError};
 use tidings_replica::{DiskTask, Replica, Role};
 use tidings_types::id::NodeId;
 use tidings_types::limits::TICK;
-use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Caller, Running};

@@ -1,6 +1,7 @@
 //! The end of a run: waits until all work is done, then reads every node's log into the history.
 
 use bytes::Bytes;
+use tidings_checker::history::HistoryEvent;
 use tidings_core::Leader;
 use tidings_log::Block;
 use tidings_replica::Replica;
@@ -12,7 +13,6 @@ use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::records::Records;
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table};
-use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::SimEvent;
 use crate::node::Store;

@@ -1,11 +1,11 @@
 //! Raft membership: replicas are added, removed and replaced.
 
+use tidings_checker::history::HistoryEvent;
 use tidings_log::damage_marker::mark;
 use tidings_replica::Damage;
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::LogIndex;
-use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::ProcessEvent;
 use crate::node::Node;

@@ -1,7 +1,7 @@
 //! Injects the faults of the plan.
 
+use tidings_checker::history::{HistoryEvent, Installed};
 use tidings_core::{Input, member};
-use tidings_verify::history::{HistoryEvent, Installed};
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::fault::{Cut, Fault, FaultTarget};

@@ -3,13 +3,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use tidings_checker::history::HistoryEvent;
 use tidings_core::Note;
 use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::records::Records;
 use tidings_types::offset::GroupEpoch;
 use tidings_types::store::{StoreWrite, Table};
-use tidings_verify::history::HistoryEvent;
 
 use crate::payload;
 use crate::simulation::Simulation;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use tidings_checker::history::HistoryEvent;
 use tidings_core::error::PublishError;
 use tidings_core::{Input, PublishedBatch};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::retention::Retention;
 use tidings_types::sync::section_bytes;
-use tidings_verify::history::HistoryEvent;
 
 use crate::event_queue::SimEvent;
 use crate::node::OpenCall;

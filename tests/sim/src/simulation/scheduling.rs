@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tidings_checker::history::HistoryEvent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::effect::{Accepted, FailureRecord};
 use tidings_types::id::GroupId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::records::Records;
-use tidings_verify::history::HistoryEvent;
 
 use crate::check::breakers::{check_exhausted, may_be_suspect, must_count};
 use crate::check::group_model::{

@@ -1,6 +1,7 @@
 //! The stateful group of a run: its handlers, the operator's edits, and the input of its [model](KeyedState).
 
 use bytes::Bytes;
+use tidings_checker::history::HistoryEvent;
 use tidings_core::StateEdit;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::id::GroupId;
@@ -10,7 +11,6 @@ use tidings_types::layout::row::{Row, RowTimer, row_hash};
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::FiredTimer;
-use tidings_verify::history::HistoryEvent;
 
 use crate::check::group_model::Place;
 use crate::check::keyed_state::{KeyedState, Success};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_checker::history::{HandlerOutcome, HistoryEvent};
 use tidings_core::retry::{RetryDecision, RetryPolicy, decide};
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Recall};
 use tidings_core::{Input, member};
@@ -12,7 +13,6 @@ use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_CRASHES_MAX;
 use tidings_types::offset::Offset;
-use tidings_verify::history::{HandlerOutcome, HistoryEvent};
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Running;

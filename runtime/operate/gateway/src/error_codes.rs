@@ -1,0 +1,204 @@
+//! All errors of the HTTP API: stable code, status, title and advice.
+//!
+//! Scripts rely on the codes: rows are added, and existing codes never change their meaning. A
+//! running node explains each code under `/v1/problems/{code}`.
+
+use serde::Serialize;
+use tidings_types::retry::RetryClass;
+
+/// One kind of error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct ErrorCode {
+    /// Such as `T0201`.
+    pub code: &'static str,
+    pub status: u16,
+    /// The problem's title.
+    pub title: &'static str,
+    /// Whether and how a client should retry.
+    #[serde(serialize_with = "word")]
+    pub retry: RetryClass,
+    /// Advice for the caller.
+    pub help: &'static str,
+}
+
+fn word<S: serde::Serializer>(retry: &RetryClass, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(retry.as_str())
+}
+
+/// Finds a code's row.
+pub fn find(code: &str) -> Option<&'static ErrorCode> {
+    ALL.iter().find(|row| row.code == code)
+}
+
+macro_rules! codes {
+    ($($name:ident = $code:literal $status:literal $retry:ident $title:literal $help:literal;)*) => {
+        $(
+            #[doc = concat!("`", $code, "`: ", $title, ".")]
+            pub const $name: &ErrorCode = &ErrorCode {
+                code: $code,
+                status: $status,
+                title: $title,
+                retry: RetryClass::$retry,
+                help: $help,
+            };
+        )*
+
+        /// All rows.
+        pub const ALL: &[ErrorCode] = &[$(*$name),*];
+    };
+}
+
+codes! {
+    // T012: publishing. These codes are defined by the runtime.
+    BAD_EVENT = "T0120" 422 Never "invalid event"
+        "correct the field that the detail names; nothing was stored";
+    BATCH_TOO_LARGE = "T0121" 413 Never "batch is too large"
+        "send smaller requests; nothing was stored";
+    UNKNOWN_TOPIC = "T0122" 404 AfterRefresh "topic does not exist"
+        "create it with `tidings topic create NAME` or POST /v1/topics; nothing was stored";
+    BUSY = "T0123" 429 SameRequest "node is busy"
+        "send the same request again after the time in retry-after; nothing was stored";
+    STORAGE_FULL = "T0124" 503 SameRequest "disk full or too many open files"
+        "`tidings status` says what the node lacks; then send the same request again; nothing was \
+         stored";
+    UNAVAILABLE = "T0125" 503 SameRequest "publishing temporarily unavailable"
+        "send the same request again; nothing was stored";
+    STOPPING = "T0126" 503 SameRequest "node is stopping"
+        "send the same request again; nothing was stored";
+    OUTCOME_UNKNOWN = "T0127" 504 Unknown "publish outcome unknown"
+        "send the same events again: events with ids of your own are stored only once";
+    PUBLISH_REFUSED = "T0128" 503 SameRequest "publish refused"
+        "check the status: after 504 the events may be stored, otherwise they are not";
+    SCHEMA_MISMATCH = "T0129" 422 Never "event does not match its schema"
+        "correct the fields that the errors name; `tidings schema ls` lists the schemas; nothing was \
+         stored";
+    DISK_SHARE_USED_UP = "T0135" 503 SameRequest "topic has used up its share of the disk"
+        "`tidings status` says how to free space; then send the same request again; nothing was stored";
+
+    // T014: ids and positions.
+    AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"
+        "name one of the events with `topic` and `source`, or with --topic and --source; nothing was done";
+    OTHER_HISTORY = "T0146" 409 Never "position is from another history"
+        "a restore, a recovery or the removal of a topic may have undone events that you have seen; \
+         begin again at `start`, or without the position; nothing was done";
+
+    // T015: the shares of credentials.
+    SHARE_EXCEEDED = "T0150" 429 SameRequest "credential exceeds its share"
+        "slow down, and send the same request again after the time in retry-after; nothing was done";
+    SHARE_FULL = "T0151" 409 Never "credential has used up its share"
+        "an operator can remove the topics, groups or schemas that it no longer needs";
+
+    // T02: the request itself.
+    NOT_JSON = "T0201" 400 Never "body is not JSON"
+        "fix the JSON where the detail says; nothing was stored";
+    NOT_UTF8 = "T0202" 400 Never "body is not UTF-8"
+        "encode the body as UTF-8; nothing was stored";
+    WRONG_SHAPE = "T0203" 422 Never "JSON does not match the expected fields"
+        "compare the body with the fields that the detail names; nothing was done";
+    CONTENT_TYPE = "T0204" 415 Never "unsupported content type"
+        "send the content-type that the detail names; nothing was done";
+    BODY_TOO_LARGE = "T0205" 413 Never "body is too large"
+        "send smaller requests; nothing was done";
+    BODY_SLOW = "T0206" 408 SameRequest "timed out reading the request body"
+        "send the request again; nothing was done";
+    BODY_LOST = "T0207" 400 SameRequest "incomplete request body"
+        "send the request again; nothing was done";
+    BAD_QUERY = "T0208" 400 Never "invalid query parameter"
+        "correct the parameter that the detail names";
+    BAD_PATH = "T0209" 400 Never "invalid path parameter"
+        "correct the part of the path that the detail names";
+    NO_ROUTE = "T0210" 404 Never "route not found"
+        "docs/http.md lists all routes";
+    METHOD = "T0211" 405 Never "method not allowed"
+        "use a method that the allow header lists";
+    NO_TOKEN = "T0212" 401 Never "missing or invalid token"
+        "send `authorization: Bearer TOKEN` with the token that the node was started with, or with the \
+         secret of a credential";
+    FOREIGN_HOST = "T0213" 421 Never "host name not allowed"
+        "use localhost or an IP address: without a token the node accepts no other name, so \
+         that web pages cannot reach it";
+    TOO_MANY_REQUESTS = "T0214" 429 SameRequest "too many concurrent requests"
+        "send the same request again after the time in retry-after; nothing was done";
+    SERVICE_SLOW = "T0215" 504 Unknown "service timed out"
+        "check whether it was done before you retry";
+    SERVICE_ERROR = "T0216" 500 Unknown "service returned an error"
+        "the status and the detail come from the service";
+    DEFECT = "T0217" 500 Unknown "internal error"
+        "see the node's log; the request may or may not have been carried out";
+    FORBIDDEN = "T0218" 403 Never "credential does not allow this"
+        "`tidings credential ls` shows the permissions of each credential; nothing was done";
+
+    // T03: queries and commands to the node.
+    NOT_FOUND = "T0301" 404 AfterRefresh "not found"
+        "check the name, id, key or offset";
+    GONE = "T0302" 410 AfterRefresh "events are no longer retained"
+        "read from the first retained offset, which the detail names";
+    STOPPED = "T0303" 503 AfterRefresh "node is stopping"
+        "send the request to another node, or retry after the restart";
+    NO_ANSWER = "T0304" 504 Unknown "node timed out"
+        "repeat a query; a command may or may not have been carried out";
+    NOT_PROPOSED = "T0305" 503 SameRequest "command temporarily unavailable"
+        "send the same request again; nothing was done";
+    COMMAND_UNKNOWN = "T0306" 504 Unknown "command outcome unknown"
+        "check the current state before you retry";
+    COMMAND_REFUSED = "T0307" 409 Never "command refused"
+        "nothing was done";
+    LOG_UNREADABLE = "T0308" 500 SameRequest "log cannot be read"
+        "ask another node; `tidings status` says whether this node is damaged, and how to repair it";
+    NOT_READY = "T0309" 503 SameRequest "node is not ready"
+        "wait; the detail names what is missing";
+    TOO_EARLY = "T0310" 409 SameRequest "not possible yet"
+        "send the same request again when the detail no longer applies; nothing was done";
+    INCOMPLETE = "T0311" 504 Unknown "search is incomplete"
+        "the event may exist: ask for its position with `tidings event TOPIC@OFFSET`, or search \
+         one topic with GET /v1/topics/TOPIC/events?text=ID";
+    LEASE_ENDED = "T0312" 410 Never "lease has ended"
+        "ask for a new lease; the events without an outcome are delivered again";
+    BAD_STATE = "T0313" 422 Never "invalid state"
+        "correct the state as the detail says; nothing was changed";
+    BAD_SCHEMA = "T0314" 422 Never "invalid schema"
+        "correct the schema as the detail says; nothing was changed";
+    OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
+        "send the same request again, or to another node; `tidings status` says more";
+    NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
+        "restart the process; the detail names the cause, and no event is lost";
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A code names one row: two rows of one code would explain each other's errors.
+    #[test]
+    fn codes_are_unique_and_well_formed() {
+        for (at, row) in ALL.iter().enumerate() {
+            assert_eq!(row.code.len(), 5, "{}", row.code);
+            assert!(row.code.starts_with('T'));
+            assert!(row.code[1..].bytes().all(|byte| byte.is_ascii_digit()));
+            assert!(ALL[..at].iter().all(|other| other.code != row.code), "{}", row.code);
+            assert_eq!(find(row.code), Some(row));
+        }
+        assert_eq!(find("T9999"), None);
+    }
+
+    /// The HTTP reference lists every code with its title.
+    #[test]
+    fn codes_are_documented() {
+        let reference = include_str!("../../../../docs/http.md");
+        for row in ALL {
+            let is_row = |line: &&str| line.starts_with(&format!("| {} |", row.code));
+            let line = reference.lines().find(is_row).unwrap_or_default();
+            assert!(line.ends_with(&format!("| {} |", row.title)), "{}: {line:?}", row.code);
+        }
+    }
+
+    /// Errors after which something may have been done are 504 or 500, and no other error has these
+    /// statuses.
+    #[test]
+    fn statuses_keep_the_promise() {
+        for row in ALL {
+            let is_open = matches!(row.status, 500 | 504) && row.code != LOG_UNREADABLE.code;
+            assert_eq!(row.retry == RetryClass::Unknown, is_open, "{}", row.code);
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Event-driven microservices as supervised actors on one durable log.
+//!
+//! A service subscribes to topics and handles their events. If a handler crashes, its supervisor
+//! restarts it. Every event that was acknowledged to its publisher reaches every consumer group at
+//! least once, in order per key. There is no broker to operate: the log runs in the same process as
+//! the services.
+//!
+//! # A first service
+//!
+//! ```no_run
+//! use tidings::prelude::*;
+//!
+//! /// An event type, with its topic, wire name and ordering key.
+//! #[derive(Event, Serialize, Deserialize, Clone, Debug)]
+//! #[event(topic = "users", type = "user.signed_up.v1", key = user_id)]
+//! struct UserSignedUp { user_id: Uuid, email: String }
+//!
+//! #[derive(Event, Serialize, Deserialize, Clone, Debug)]
+//! #[event(topic = "mail", type = "mail.sent.v1", key = user_id)]
+//! struct MailSent { user_id: Uuid }
+//!
+//! struct Welcome { mailer: Mailer }
+//!
+//! impl Service for Welcome {
+//!     const GROUP: &'static str = "welcome-mail"; // identifies the subscription
+//!
+//!     fn plan(plan: Plan<Self>) -> Plan<Self> {
+//!         plan.workers(8) // per process: 8 users in parallel, each user's events in order
+//!             .on(Self::user_signed_up)
+//!             .timeout(10.secs())
+//!             .retry(Retry::exponential(100.millis()..=30.secs()).attempts(20))
+//!             .on_max_attempts(DeadLetter)
+//!     }
+//! }
+//!
+//! impl Welcome {
+//!     async fn user_signed_up(&mut self, user: UserSignedUp, cx: &mut Cx) -> Handled {
+//!         let to = user.email.parse::<Address>().fatal()?; // no retry can help: dead letter
+//!         self.mailer.send(&to, cx.event_id()).await?; // any other error: retry later
+//!         cx.emit(MailSent { user_id: user.user_id }); // committed with the ack, or not at all
+//!         Ok(())
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> tidings::Result<()> {
+//!     Node::from_env()?.service(|| Welcome { mailer: Mailer::connect() }).run().await
+//! }
+//! # struct Mailer;
+//! # impl Mailer {
+//! #     fn connect() -> Self { Self }
+//! #     async fn send(&mut self, _to: &Address, _id: &str) -> std::io::Result<()> { Ok(()) }
+//! # }
+//! # struct Address;
+//! # impl std::str::FromStr for Address {
+//! #     type Err = std::net::AddrParseError;
+//! #     fn from_str(_: &str) -> Result<Self, Self::Err> { Ok(Self) }
+//! # }
+//! ```
+//!
+//! `docs/guide.md` in the repository leads from here to tests and deploys. The folder `examples` has
+//! small complete services.
+//!
+//! # Delivery semantics
+//!
+//! - `Ok(())` acknowledges the event; there is no separate ack call.
+//! - `?` retries the event with back-off. `.fatal()?` makes it a dead letter: stored with payload
+//!   and reason, so that an operator can redrive it.
+//! - [`on_dead_letter`](plan::Plan::on_dead_letter) lets a service react to an event that it gives up.
+//! - A panic is a failed attempt, and the worker restarts with a new service value.
+//! - Events are delivered *at least* once. As the idempotency key for side effects, use
+//!   [`Cx::event_id`](cx::Cx::event_id), which is the same at each attempt.
+//! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
+//!   letter. Events of types that no version of the service handles are ignored. During a deploy,
+//!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
+//! - An event waits only for earlier events of its own key, for a free worker, or for a
+//!   [`Limit`](limit::Limit) that you set.
+//! - A [`Batch`](batch::Batch) handler takes many events at once, for sinks that commit once per
+//!   batch. [`Plan::batch`](plan::Plan::batch) sets their size.
+//! - A [`Stateful`](state::Stateful) service keeps a state and timers for each key. They are committed with the
+//!   ack, so each event changes the state exactly once.
+//! - A service with [`broadcast`](plan::Plan::broadcast) in its plan receives every event in each
+//!   process, for read models.
+//!
+//! # Testing
+//!
+//! With the feature `testkit`, `testkit::TestNode` runs services on a node with an in-memory disk
+//! and a paused clock.
+//!
+//! # Features
+//!
+//! - `http` (default): HTTP API of the node, and [`Node::routes`](node::Node::routes).
+//! - `projection`: read models in a redb file, with each event applied exactly once.
+//! - `testkit`: `TestNode`, for tests only.
+// The other crates are internal and need no docs on every item.
+#![warn(missing_docs)]
+
+// The derive macro generates paths that start with `::tidings`, also in this crate's tests.
+extern crate self as tidings;
+
+// Each module uses only those above it.
+pub mod codec;
+
+pub mod event;
+
+#[doc(hidden)]
+pub mod schema_probe;
+
+pub mod failure;
+
+pub mod units;
+
+pub mod publish;
+
+pub mod context;
+
+mod emit;
+
+mod row_edits;
+
+pub mod cx;
+
+pub mod batch;
+
+pub mod hook;
+
+mod worker_context;
+
+pub mod state;
+
+pub mod handler;
+
+mod run;
+
+mod run_stateful;
+
+pub mod limit;
+
+pub mod retry;
+
+mod planned_handler;
+
+pub mod plan;
+
+mod mixed_batch;
+
+pub mod service;
+
+pub mod query;
+
+pub mod error;
+
+#[cfg(feature = "otel")]
+pub mod otel;
+
+pub mod logging;
+
+pub mod signals;
+
+#[cfg(feature = "http")]
+pub mod http;
+
+mod instance;
+
+pub mod node;
+
+#[cfg(feature = "projection")]
+pub mod projection;
+
+#[cfg(feature = "testkit")]
+pub mod testkit;
+
+pub mod prelude;
+
+/// The tests compile and run the code of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/guide.md")]
+struct Guide;
+
+/// They also run the chapter on events.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/events.md")]
+struct Events;
+
+#[cfg(feature = "http")]
+pub use axum;
+pub use error::{Error, Result};
+pub use event::Event;
+pub use node::Node;
+#[cfg(feature = "projection")]
+pub use redb;
+pub use tidings_derive::Event;
+pub use tidings_types::offset::Offset;
+pub use tidings_types::retry::RetryClass;
+pub use {tidings_api as api, tidings_config as config};

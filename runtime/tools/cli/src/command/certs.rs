@@ -1,0 +1,206 @@
+//! `tidings certs`: makes and shows the certificates by which the nodes of a cluster know each other.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use clap::Subcommand;
+use serde::Serialize;
+use tidings::api::time_text;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_launcher::certificates::{create_authority, issue};
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
+use tidings_link::certs::{self, AUTHORITY, AUTHORITY_KEY, CERTIFICATE, CertsError, cluster_id};
+use tidings_types::id::{ClusterId, NodeId};
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::parse_x509_pem;
+
+const ABOUT_DEV: &str = "\
+Make certificates for the nodes of cluster.nodes
+
+Each node gets a directory with ca.crt, tls.crt and tls.key. The directory above has the certificate \
+authority; keep its ca.key, which makes certificates for more nodes. Certificates that exist stay, \
+unless you pass --renew.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    #[command(long_about = ABOUT_DEV)]
+    /// Make certificates for the nodes of cluster.nodes
+    Dev {
+        /// Directory for the certificates of all nodes; by default the directories of cluster.certs
+        #[arg(long, value_name = "DIR")]
+        dir: Option<PathBuf>,
+        /// Also replace the certificates that exist; running nodes read them within seconds
+        #[arg(long)]
+        renew: bool,
+        /// Make a new authority for the existing cluster with this id, as `tidings status` shows it
+        #[arg(long, value_name = "ID", value_parser = parse_cluster, conflicts_with = "renew")]
+        cluster: Option<ClusterId>,
+    },
+    /// Show node, cluster and validity of certificates
+    Show {
+        /// Directories with certificates; by default the directories of the configured nodes that exist here
+        #[arg(value_name = "DIR")]
+        dirs: Vec<PathBuf>,
+    },
+}
+
+#[derive(Serialize)]
+struct Certificate {
+    /// The name in the certificate.
+    node: String,
+    valid_from: String,
+    valid_until: String,
+    is_valid: bool,
+    cluster: String,
+    dir: String,
+}
+
+pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let output = &context.output;
+    match command {
+        Command::Dev { dir, renew, cluster } => {
+            let nodes = configured_dirs(context, dir.as_deref())?;
+            let authority = authority_dir(&nodes)?;
+            check_authority(&authority, &nodes, renew, cluster)?;
+            create_authority(&authority, cluster)?;
+            for (node, dir) in &nodes {
+                if !issue(&authority, *node, dir)? && renew {
+                    certs::issue(&authority, *node, dir)?;
+                }
+            }
+            show(context, nodes.iter().map(|(_, dir)| dir.as_path()))?;
+            output.hint(&format!(
+                "keep {} secret: anyone who has it can add nodes",
+                authority.join(AUTHORITY_KEY).display()
+            ));
+            match renew || cluster.is_some() {
+                true => output.hint("\"Certificates\" in docs/cluster.md says how to install them"),
+                false => output.next_here(&["tidings serve --config FILE --node 1"]),
+            }
+            Ok(())
+        }
+        Command::Show { dirs } if dirs.is_empty() => {
+            let dirs: Vec<_> = match Cluster::open(Path::new(DEFAULT_DIR))? {
+                Some(cluster) if context.load()?.config.cluster.nodes.is_empty() => {
+                    cluster.nodes().into_iter().map(|node| node.dir).collect()
+                }
+                _ => dirs_on_this_machine(context)?,
+            };
+            show(context, dirs.iter().map(PathBuf::as_path))
+        }
+        Command::Show { dirs } => show(context, dirs.iter().map(PathBuf::as_path)),
+    }
+}
+
+/// The configured nodes, with the directories of their certificates.
+fn configured_dirs(
+    context: &Context,
+    dir: Option<&Path>,
+) -> Result<Vec<(NodeId, PathBuf)>, CliError> {
+    let nodes = context.load()?.config.cluster.nodes;
+    if nodes.is_empty() {
+        let what = "cluster.nodes is empty, so no node needs a certificate".to_owned();
+        let help = "name a file that has it, such as --config cluster-config/three-node.toml; `tidings \
+                    up` makes its own certificates";
+        return Err(CliError::Usage { what, help });
+    }
+    let dir_of = |node: &NodeId| match dir {
+        Some(dir) => Ok((*node, dir.join(node.to_string()))),
+        None => Ok((*node, context.load_as(*node)?.config.cluster.certs)),
+    };
+    nodes.keys().map(dir_of).collect()
+}
+
+/// A machine usually has only the certificate of its own node. If it has none, that is an error.
+fn dirs_on_this_machine(context: &Context) -> Result<Vec<PathBuf>, CliError> {
+    let own = context.load()?.config.cluster.certs;
+    let all = configured_dirs(context, None)?.into_iter().map(|(_, dir)| dir).chain([own.clone()]);
+    let found: BTreeSet<_> = all.filter(|dir| dir.join(CERTIFICATE).exists()).collect();
+    Ok(if found.is_empty() { vec![own] } else { found.into_iter().collect() })
+}
+
+fn parse_cluster(text: &str) -> Result<ClusterId, String> {
+    let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
+    id.map(|id| ClusterId::new(id.to_be_bytes()))
+        .ok_or("it must be 32 hexadecimal digits".to_owned())
+}
+
+/// Refuses options with which the new certificates would not be accepted by the nodes of the
+/// cluster.
+fn check_authority(
+    authority: &Path,
+    nodes: &[(NodeId, PathBuf)],
+    renew: bool,
+    cluster: Option<ClusterId>,
+) -> Result<(), CliError> {
+    let (has_authority, dir) = (authority.join(AUTHORITY).exists(), authority.display());
+    let has_certificates = nodes.iter().any(|(_, dir)| dir.join(CERTIFICATE).exists());
+    if cluster.is_some() && (has_authority || has_certificates) {
+        let what = format!("{dir} already has an authority or certificates");
+        return Err(CliError::Usage { what, help: "name a new directory with --dir" });
+    }
+    if !has_authority && (renew || has_certificates) {
+        let what = format!("{dir} does not have the authority that has issued the certificates");
+        let help = "run this where ca.crt and ca.key are, or name their directory with --dir";
+        return Err(CliError::Usage { what, help });
+    }
+    Ok(())
+}
+
+/// The parent of the nodes' certificate directories.
+fn authority_dir(nodes: &[(NodeId, PathBuf)]) -> Result<PathBuf, CliError> {
+    let is_shared = nodes.windows(2).any(|pair| matches!(pair, [(_, a), (_, b)] if a == b));
+    let parent = nodes.first().and_then(|(_, dir)| dir.parent());
+    match parent {
+        Some(parent) if !is_shared => Ok(Path::new(".").join(parent)),
+        _ => Err(CliError::Usage {
+            what: "cluster.certs is not a directory for each node".to_owned(),
+            help: "put {node} into it; or pass --dir, and copy from there to each machine",
+        }),
+    }
+}
+
+fn show<'a>(context: &Context, dirs: impl Iterator<Item = &'a Path>) -> Result<(), CliError> {
+    let certificates = dirs.map(read).collect::<Result<Vec<_>, _>>()?;
+    context.output.list(&certificates, &["NODE", "VALID", "CLUSTER", "DIRECTORY"], |found| {
+        let valid = match found.is_valid {
+            true => format!("until {}", found.valid_until),
+            false => format!("not valid now: {} to {}", found.valid_from, found.valid_until),
+        };
+        vec![found.node.clone(), valid, found.cluster.clone(), found.dir.clone()]
+    })
+}
+
+fn read(dir: &Path) -> Result<Certificate, CliError> {
+    let path = dir.join(CERTIFICATE);
+    let invalid = |problem: String| CertsError::Invalid { path: path.clone(), problem };
+    let pem =
+        fs::read(&path).map_err(|problem| CertsError::Read { path: path.clone(), problem })?;
+    let (_, pem) = parse_x509_pem(&pem).map_err(|error| invalid(error.to_string()))?;
+    let certificate = pem.parse_x509().map_err(|error| invalid(error.to_string()))?;
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.map(|names| names.value.general_names.as_slice()).unwrap_or_default();
+    let name = names.iter().find_map(|name| match name {
+        GeneralName::DNSName(name) => Some((*name).to_owned()),
+        _ => None,
+    });
+    let validity = certificate.validity();
+    let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
+    Ok(Certificate {
+        node: name.ok_or_else(|| invalid("it names no node".to_owned()))?,
+        valid_from: day(from),
+        valid_until: day(until),
+        is_valid: (from..=until).contains(&now),
+        cluster: cluster_id(dir)?.to_string(),
+        dir: dir.display().to_string(),
+    })
+}
+
+fn day(seconds: i64) -> String {
+    let time = time_text(u64::try_from(seconds).unwrap_or_default() * 1_000);
+    time.split('T').next().unwrap_or_default().to_owned()
+}

@@ -1,0 +1,168 @@
+//! `tidings kill`, `pause` and `revive`: cause the failure of a node or an instance, and end that failure.
+
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal};
+use serde::Serialize;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::count_noun;
+use tidings_launcher::cluster::Cluster;
+use tidings_launcher::daemon::Daemon;
+use tidings_launcher::deployment::Deployment;
+use tidings_launcher::instance::Instance;
+use tidings_launcher::name::ProcessName;
+use tidings_launcher::node::{ClusterNode, StartedNode};
+use tidings_launcher::node_lock::is_paused;
+use tidings_launcher::readiness::{wait_until_noticed, wait_until_ready};
+use tokio::time::sleep;
+
+use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
+
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const PAUSE_POLLS_MAX: usize = 100;
+
+/// The action that was applied to a process.
+#[derive(Serialize)]
+struct Done {
+    #[serde(flatten)]
+    name: ProcessName,
+    pid: Option<i32>,
+    /// `killed`, `paused`, `resumed`, `started`, or `not_running`.
+    done: &'static str,
+}
+
+impl Done {
+    /// `done` applies only if there is a process.
+    fn new(daemon: &Daemon, pid: Option<Pid>, done: &'static str) -> Self {
+        let done = if pid.is_some() { done } else { "not_running" };
+        Self { name: daemon.name.clone(), pid: pid.map(|pid| pid.as_raw_nonzero().get()), done }
+    }
+}
+
+/// Ends processes at once, as a crash would.
+pub(crate) async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+    let (cluster, daemons) = names.open()?;
+    let mut rows = Vec::new();
+    for daemon in &daemons {
+        rows.push(Done::new(daemon, daemon.kill().await?, "killed"));
+    }
+    show(context, &cluster, &rows)
+}
+
+/// Stops processes for a while: their connections stay open, but nothing answers.
+pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+    let (cluster, daemons) = names.open()?;
+    let mut rows = Vec::new();
+    for daemon in &daemons {
+        let pid = daemon.signal(Signal::STOP)?;
+        // The signal takes effect a little later.
+        for _ in 0..PAUSE_POLLS_MAX {
+            if pid.is_none_or(is_paused) {
+                break;
+            }
+            sleep(PAUSE_POLL_INTERVAL).await;
+        }
+        rows.push(Done::new(daemon, pid, "paused"));
+    }
+    show(context, &cluster, &rows)
+}
+
+/// Continues paused processes, starts stopped processes again, and waits until they are ready.
+pub(crate) async fn revive(context: &Context, names: ProcessNames) -> Result<(), CliError> {
+    let (cluster, daemons) = names.open()?;
+    let is_named = |daemon: Daemon| daemons.iter().any(|named| named.name == daemon.name);
+    let mut nodes = cluster.nodes();
+    nodes.retain(|node| is_named(node.daemon()));
+    let mut rows = revive_nodes(context, &cluster, nodes).await?;
+    let mut instances = cluster.instances()?;
+    instances.retain(|instance| is_named(instance.daemon()));
+    rows.extend(revive_instances(context, &cluster, &instances).await?);
+    show(context, &cluster, &rows)
+}
+
+async fn revive_nodes(
+    context: &Context,
+    cluster: &Cluster,
+    nodes: Vec<ClusterNode>,
+) -> Result<Vec<Done>, CliError> {
+    let (mut rows, mut started) = (Vec::new(), Vec::new());
+    for node in nodes {
+        let daemon = node.daemon();
+        if let Some(pid) = daemon.signal(Signal::CONT)? {
+            rows.push(Done::new(&daemon, Some(pid), "resumed"));
+            started.push(StartedNode { node, launch: daemon.resumed() });
+        } else {
+            let settings = node.config()?;
+            let node = cluster.start(node, &settings)?;
+            let pid = node.launch.pid().map(|pid| pid as i32);
+            rows.push(Done { name: daemon.name, pid, done: "started" });
+            started.push(node);
+        }
+    }
+    if !started.is_empty() && is_majority(cluster, n_running(cluster).max(started.len())) {
+        let duration = wait_until_ready(cluster, &mut started).await?;
+        wait_until_noticed(cluster, &started).await;
+        context.output.hint(&format!("ready in {:.1} s", duration.as_secs_f64()));
+    }
+    Ok(rows)
+}
+
+async fn revive_instances(
+    context: &Context,
+    cluster: &Cluster,
+    instances: &[Instance],
+) -> Result<Vec<Done>, CliError> {
+    if instances.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut actions = Vec::new();
+    for daemon in instances.iter().map(Instance::daemon) {
+        let done = if daemon.signal(Signal::CONT)?.is_some() { "resumed" } else { "started" };
+        actions.push((daemon, done));
+    }
+    let (project, output) = (&project_of(cluster)?, &context.output);
+    let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
+    deployment.revive(instances).await?;
+    Ok(actions.iter().map(|(daemon, done)| Done::new(daemon, daemon.process(), done)).collect())
+}
+
+fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliError> {
+    let output = &context.output;
+    output.list(rows, &["NAME", "PID", "DONE"], |row| {
+        let pid = row.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
+        vec![row.name.to_string(), pid, row.done.to_owned()]
+    })?;
+    if rows.iter().any(|row| matches!(row.name, ProcessName::Node(_))) {
+        let (n_running, n_nodes) = (n_running(cluster), n_members(cluster) as u64);
+        let effect = if is_majority(cluster, n_running) {
+            "a majority, so publishing and delivery continue"
+        } else {
+            "no majority, so publishing and delivery wait"
+        };
+        output.hint(&format!("{n_running} of {} running: {effect}", count_noun(n_nodes, "node")));
+    }
+    let is_down = |daemon: &Daemon| daemon.process().is_none_or(is_paused);
+    let next = match cluster.daemons()?.into_iter().find(is_down) {
+        Some(daemon) => format!("tidings revive {}", daemon.name),
+        None => "tidings kill n1".to_owned(),
+    };
+    let next = ["tidings ps", &next].map(|command| cluster.command(command));
+    output.next_here(&next.each_ref().map(String::as_str));
+    Ok(())
+}
+
+/// Nodes that have started at least once.
+fn n_members(cluster: &Cluster) -> usize {
+    cluster.nodes().iter().filter(|node| node.has_data()).count()
+}
+
+/// Nodes that run and are not paused.
+fn n_running(cluster: &Cluster) -> usize {
+    let processes = cluster.nodes().into_iter().filter_map(|node| node.process());
+    processes.filter(|pid| !is_paused(*pid)).count()
+}
+
+fn is_majority(cluster: &Cluster, n_nodes: usize) -> bool {
+    n_nodes * 2 > n_members(cluster)
+}

@@ -1,0 +1,324 @@
+//! `tidings node`: the nodes of a cluster, and changes to them while it works.
+
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tidings::api::{NodeInfo, StatusInfo};
+use tidings_client::ClientError;
+use tidings_client::{JSON, NodeClient};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::table;
+use tidings_config::quantity::show_size;
+use tidings_launcher::node_lock::is_paused;
+use tidings_types::id::NodeId;
+
+use crate::command::cluster_flags::ClusterFlags;
+use crate::command::recover;
+
+/// How long a new node may take to receive the log before it can replace another node.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long running handlers may take.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the other nodes may take to forget a removed node.
+const GONE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the nodes, and whether each one is safe to stop
+    Ls,
+    /// Prepare a new node for the cluster of `tidings up`: its id, certificate and settings
+    Add {
+        #[command(flatten)]
+        cluster: ClusterFlags,
+    },
+    /// Remove nodes for good. Their ids are never used again
+    Remove {
+        /// Name of a node, such as n4
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<NodeId>,
+    },
+    /// Replace a lost or damaged node with a new one that has joined
+    Replace {
+        /// The node that is removed for good
+        #[arg(value_name = "NODE")]
+        node: NodeId,
+        /// The new node, which takes over its vote
+        #[arg(long, value_name = "NODE")]
+        with: NodeId,
+    },
+    /// Stop waiting for lost nodes, if `tidings status` says that a node waits for them before it
+    /// votes. Acknowledged events that only they have are lost
+    ContinueWithout {
+        /// Name of a node that will not come back, such as n1
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<NodeId>,
+    },
+    Recover(recover::Args),
+    /// Let a node finish its events and hand over its work, before it is stopped
+    Drain {
+        /// The node, for example n2
+        #[arg(value_name = "NODE")]
+        node: NodeId,
+    },
+    /// Say whether the cluster can go on without a node; exit with 3 if not
+    SafeToStop {
+        /// The node, for example n2
+        #[arg(value_name = "NODE")]
+        node: NodeId,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct Affected {
+    nodes: Vec<String>,
+}
+
+pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    let output = &context.output;
+    match command {
+        Command::Ls => {
+            let nodes: Vec<NodeInfo> = context.client()?.get("/v1/nodes").await?;
+            output.one(&nodes, |nodes| nodes_table(nodes))?;
+            output.next(&["tidings status -w", "tidings node drain n2", "tidings node add"]);
+            Ok(())
+        }
+        Command::Add { cluster } => add(context, &cluster).await,
+        Command::Remove { nodes } => remove(context, &nodes, None).await,
+        Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
+        Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
+        Command::Recover(args) => recover::run(context, args),
+        Command::Drain { node } => {
+            let server = context.client()?;
+            if find(&server, node).await?.state != "up" {
+                return Err(CliError::Usage {
+                    what: format!("{node} does not run, so there is nothing to drain"),
+                    help: "`tidings node ls` shows which nodes run",
+                });
+            }
+            drain(context, node).await?;
+            output.hint("it stays a replica until it is stopped, and works again after a restart");
+            let nodes: Vec<NodeInfo> = server.get("/v1/nodes").await?;
+            if nodes.iter().all(|node| node.state != "up" || node.drain.is_some()) {
+                output.hint("no node handles events now: restart a drained one");
+            }
+            Ok(())
+        }
+        Command::SafeToStop { node } => {
+            let info = find(&context.client()?, node).await?;
+            let verdict = if info.safe_to_stop { "is safe to stop" } else { "is NOT safe to stop" };
+            let text = format!("{node} {verdict}: {}", info.safe_to_stop_reason);
+            output.one(&info, |_| text.clone())?;
+            if info.safe_to_stop {
+                if info.state == "up" {
+                    output.next(&[&format!("tidings node drain {node}")]);
+                }
+                return Ok(());
+            }
+            let help = "if you stop it anyway, publishing and delivery can stop".to_owned();
+            Err(CliError::Node { exit: 3, code: "T0620", what: text, help })
+        }
+    }
+}
+
+async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), CliError> {
+    let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    let body = json!({ "nodes": names }).to_string();
+    let waiting: Affected =
+        context.client()?.post("/v1/nodes/continue-without", JSON, body).await?;
+    let lost = names.join(" and ");
+    context
+        .output
+        .one(&waiting, |it| format!("{} stopped waiting for {lost}", it.nodes.join(" and ")))?;
+    context.output.hint(
+        "a node that comes back with events that the cluster has lost halts; keep its data directory",
+    );
+    context.output.next(&["tidings status -w", "tidings node replace NODE --with NEW"]);
+    Ok(())
+}
+
+/// Prepares the directory of a new node. It joins when it starts.
+async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
+    let mut cluster = flags.open()?;
+    let status: StatusInfo = context.client_of(&flags.dir)?.get("/v1/status").await?;
+    let node = cluster.add_node(status.next_node.parse().ok())?;
+    let settings = cluster.settings_for_new_node()?;
+    cluster.prepare(&node, &settings)?;
+    let (id, dir) = (node.id, node.dir.display().to_string());
+    context.output.one(&json!({ "node": id.to_string(), "dir": dir }), |_| {
+        format!("{id} is prepared in {dir}")
+    })?;
+    context.output.hint(
+        "it joins when it starts: it receives the log, and votes together with a second new node \
+         or when it replaces another one",
+    );
+    let revive = cluster.command(&format!("tidings revive {id}"));
+    context.output.next_here(&[&revive, &format!("tidings node replace NODE --with {id}")]);
+    Ok(())
+}
+
+async fn remove(
+    context: &Context,
+    nodes: &[NodeId],
+    successor: Option<NodeId>,
+) -> Result<(), CliError> {
+    let server = context.client()?;
+    // Checked before draining: a node that must stay keeps its work.
+    let removed = request_removal(context, &server, (nodes, successor), true).await?;
+    for node in nodes {
+        // Without a drain, other nodes would repeat the events that this node is handling.
+        if find(&server, *node).await?.state == "up" {
+            drain(context, *node).await?;
+        }
+    }
+    request_removal(context, &server, (nodes, successor), false).await?;
+    let with = successor.map(|node| format!(" and replaced by {node}")).unwrap_or_default();
+    context.output.one(&removed, |it| format!("{} removed{with}", it.nodes.join(", ")))?;
+    if let Some(mut cluster) = context.own_cluster() {
+        // A removed node ends by itself, unless it is paused.
+        for node in cluster.nodes().into_iter().filter(|node| nodes.contains(&node.id)) {
+            if node.process().is_some_and(is_paused) {
+                node.daemon().signal(Signal::KILL)?;
+            }
+        }
+        cluster.forget(nodes)?;
+    }
+    let remaining = server.get::<Vec<NodeInfo>>("/v1/nodes").await.unwrap_or_default();
+    if remaining.iter().filter(|node| node.member == "voter").count() == 1 {
+        context.output.hint("one node is left, with the only copy of the events");
+    }
+    context.output.next(&["tidings node ls"]);
+    Ok(())
+}
+
+/// Waits as long as the reason for a refusal can pass.
+async fn request_removal(
+    context: &Context,
+    server: &NodeClient,
+    (nodes, successor): (&[NodeId], Option<NodeId>),
+    dry_run: bool,
+) -> Result<Affected, CliError> {
+    let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
+    let successor = successor.map(|node| node.to_string());
+    let body = json!({ "nodes": names, "successor": successor, "dry_run": dry_run }).to_string();
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let mut has_told = false;
+    loop {
+        match server.post::<Affected>("/v1/nodes/remove", JSON, body.clone()).await {
+            Err(ClientError::Refused(problem))
+                if problem.retry == "same" && Instant::now() < deadline =>
+            {
+                if !std::mem::replace(&mut has_told, true) {
+                    let minutes = CATCH_UP_TIMEOUT.as_secs() / 60;
+                    let text = format!("waiting for up to {minutes} minutes: {}", problem.detail);
+                    context.output.hint(&text);
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            // A node that is removed ends, also if it was the node that got the request.
+            Err(ClientError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
+                return Ok(Affected { nodes: names });
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+/// Whether the remaining nodes no longer list these.
+async fn are_gone(server: &NodeClient, names: &[String]) -> bool {
+    let deadline = Instant::now() + GONE_TIMEOUT;
+    while Instant::now() < deadline {
+        let nodes = server.get::<Vec<NodeInfo>>("/v1/nodes").await;
+        if nodes.is_ok_and(|nodes| !nodes.iter().any(|node| names.contains(&node.name))) {
+            return true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    false
+}
+
+/// Returns when the node has handed over.
+async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
+    let server = context.client()?;
+    let _: serde_json::Value = server.post(&format!("/v1/nodes/{node}/drain"), JSON, "{}").await?;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    let info = loop {
+        let info = find(&server, node).await?;
+        if info.drain.as_deref() == Some("drained") {
+            break info;
+        }
+        if deadline < Instant::now() {
+            return Err(CliError::Node {
+                exit: 1,
+                code: "T0621",
+                what: format!("{node} still has running handlers after {DRAIN_TIMEOUT:?}"),
+                help: "`tidings service tree` on that node shows them".to_owned(),
+            });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    context.output.one(&info, |info| {
+        format!("{node} is drained and has handed over its work; {}", info.safe_to_stop_reason)
+    })?;
+    Ok(())
+}
+
+async fn find(server: &NodeClient, node: NodeId) -> Result<NodeInfo, CliError> {
+    let nodes: Vec<NodeInfo> = server.get("/v1/nodes").await?;
+    let found = nodes.into_iter().find(|info| info.name == node.to_string());
+    found.ok_or_else(|| CliError::Usage {
+        what: format!("the cluster has no node {node}"),
+        help: "`tidings node ls` lists its nodes",
+    })
+}
+
+/// One line for each node of a cluster.
+pub(crate) fn nodes_table(nodes: &[NodeInfo]) -> String {
+    let header = [
+        "NODE",
+        "STATE",
+        "ROLE",
+        "TERM",
+        "BEHIND",
+        "ROUND TRIP",
+        "IN FLIGHT",
+        "FSYNC P99",
+        "DISK FREE",
+        "ELECTIONS",
+        "SAFE TO STOP",
+    ];
+    let cells = |node: &NodeInfo| {
+        let micros = |time: Option<u64>| {
+            time.map_or_else(
+                || "-".to_owned(),
+                |time| format!("{:.1?}", Duration::from_micros(time)),
+            )
+        };
+        let state = match (&node.drain, &node.link_error) {
+            (Some(drain), _) if node.state == "up" => drain.clone(),
+            (_, Some(error)) if node.state != "up" => format!("{}: {error}", node.state),
+            _ => node.state.clone(),
+        };
+        let role = if node.member == "voter" { &node.role } else { &node.member };
+        let safe = if node.safe_to_stop { "yes" } else { "no" };
+        let rounded = |bytes: u64| show_size(bytes.next_multiple_of(1 << 20));
+        vec![
+            node.name.clone(),
+            state,
+            role.clone(),
+            node.term.to_string(),
+            node.entries_behind.to_string(),
+            micros(node.round_trip_us),
+            show_size(node.bytes_in_flight),
+            micros(node.fsync_p99_us),
+            node.disk_free_bytes.map_or_else(|| "-".to_owned(), rounded),
+            node.elections_won.to_string(),
+            format!("{safe}: {}", node.safe_to_stop_reason),
+        ]
+    };
+    table(&header, nodes.iter().map(cells))
+}

@@ -1,0 +1,102 @@
+//! `tidings scale` and `restart`: change the instances of a project while it runs.
+
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
+use tidings_launcher::cluster::Cluster;
+use tidings_launcher::deployment::Deployment;
+use tidings_launcher::instance::Instance;
+use tidings_launcher::readiness::ProcessReport;
+
+use crate::command::cluster_flags::{ClusterFlags, find_instances, project_of, show, tell_step};
+
+const SCALE_ABOUT: &str = "\
+Set the number of instances of services in a project
+
+Surplus instances finish their handlers before they stop. Their logs and data directories stay. The \
+next `tidings up` returns to the numbers in the project file.";
+
+const RESTART_ABOUT: &str = "\
+Restart the instances of services in a project, one after the other
+
+Each instance stops gracefully, and starts with the current program and project file. The next \
+instance waits until it is ready. If it does not become ready, the other instances keep running.";
+
+#[derive(Debug, clap::Args)]
+#[command(about = SCALE_ABOUT.lines().next(), long_about = SCALE_ABOUT)]
+pub(crate) struct ScaleArgs {
+    /// A service and its number of instances, such as billing=5
+    #[arg(required = true, value_name = "SERVICE=N", value_parser = parse_count)]
+    counts: Vec<(String, u16)>,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(about = RESTART_ABOUT.lines().next(), long_about = RESTART_ABOUT)]
+pub(crate) struct RestartArgs {
+    /// A service or an instance, such as billing or billing.2
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+}
+
+pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliError> {
+    let (cluster, output) = (&args.cluster.open()?, &context.output);
+    let project = &project_of(cluster)?;
+    let mut counts = Vec::new();
+    for (name, n_instances) in args.counts {
+        let service = project.service(&name)?;
+        let usage = |what| CliError::Usage { what, help: "choose fewer instances" };
+        service.check_count(n_instances).map_err(usage)?;
+        counts.push((service, n_instances));
+    }
+    let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
+    for (service, n_instances) in &counts {
+        deployment.scale(service, *n_instances).await?;
+    }
+    let mut instances = cluster.instances()?;
+    instances.retain(|it| counts.iter().any(|(service, _)| service.name == it.name.service));
+    show_instances(output, &instances).await?;
+    for (service, n_instances) in counts {
+        let (name, n_declared) = (&service.name, service.n_instances);
+        let has = format!("{name} has {}", count_noun(n_instances.into(), "instance"));
+        output.hint(&match n_instances == n_declared {
+            true => has,
+            false => {
+                format!("{has}; the next `up` returns to {n_declared}, as the project file says")
+            }
+        });
+    }
+    suggest(output, cluster);
+    Ok(())
+}
+
+pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
+    let (cluster, output) = (&args.cluster.open()?, &context.output);
+    let project = &project_of(cluster)?;
+    let instances = find_instances(cluster, &args.names)?;
+    let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
+    deployment.restart(&instances).await?;
+    show_instances(output, &instances).await?;
+    suggest(output, cluster);
+    Ok(())
+}
+
+async fn show_instances(output: &Output, instances: &[Instance]) -> Result<(), CliError> {
+    let mut reports = Vec::new();
+    for instance in instances {
+        reports.push(ProcessReport::of_instance(instance).await?);
+    }
+    show(output, &reports)
+}
+
+fn suggest(output: &Output, cluster: &Cluster) {
+    output.next_here(&[&cluster.command("tidings ps"), &cluster.command("tidings down")]);
+}
+
+fn parse_count(text: &str) -> Result<(String, u16), String> {
+    let count = text.split_once('=').and_then(|(name, n)| Some((name.to_owned(), n.parse().ok()?)));
+    count.ok_or_else(|| "it must be a service and a number, such as billing=5".to_owned())
+}

@@ -1,0 +1,224 @@
+//! `tidings up`: starts a cluster and a project on this machine, or only the parts that do not run.
+
+use std::path::{Path, PathBuf};
+
+use tidings_command::context::{Context, parse_n_nodes};
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count_noun};
+use tidings_config::config::HTTP_PORT_DEFAULT;
+use tidings_launcher::cluster::Cluster;
+use tidings_launcher::deployment::{Deployment, Step};
+use tidings_launcher::lone_node::LoneNode;
+use tidings_launcher::name::ProcessName;
+use tidings_launcher::node::ClusterNode;
+use tidings_launcher::ports;
+use tidings_launcher::project::{DEFAULT_FILE, Project};
+use tidings_launcher::readiness::{reports, wait_until_ready, wait_until_voting};
+use tidings_types::limits::DISK_FREE_BYTES_MIN;
+
+use crate::command::cluster_flags::{ClusterFlags, show, tell_step};
+
+const NODES_DEFAULT: u16 = 3;
+const MIB: u64 = 1 << 20;
+
+const ABOUT: &str = "\
+Start a cluster on this machine, with the services of a project file
+
+The nodes are processes that survive this command and its terminal. They keep their data; the next \
+`up` starts them with it again. Settings come from --config and TIDINGS_* variables at the first \
+start, and then from node.toml in the directory of each node.
+
+If `tidings serve` has left data here, the first node continues with it, and the others join it.
+
+If there is a project file, `up` also gives each of its services a credential and starts the \
+instances. Run it again after a change: it starts and stops only as much as is needed.";
+
+#[derive(Debug, clap::Args)]
+#[command(about = ABOUT.lines().next(), long_about = ABOUT)]
+pub(crate) struct Args {
+    /// Number of nodes: 1, 3, 5, 7 or 9; by default as in the project file, or 3
+    #[arg(short, long, value_name = "N", value_parser = parse_n_nodes)]
+    nodes: Option<u16>,
+    /// HTTP port of n1 (default 7270); each further node adds 10; 0 picks free ports
+    #[arg(long, value_name = "PORT")]
+    port: Option<u16>,
+    /// Project file; by default the file of the last `up`, or ./tidings.project.toml if it exists
+    #[arg(long, value_name = "FILE")]
+    project: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    /// Program that each node runs, built on Node::from_env(); by default `tidings serve`
+    #[arg(last = true, value_name = "PROGRAM")]
+    program: Vec<String>,
+}
+
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let output = &context.output;
+    let project = find_project(&args)?;
+    let mut cluster = open_or_create(output, &args, project.as_ref().and_then(|it| it.nodes))?;
+    start_nodes(context, &mut cluster, args).await?;
+    if let Some(project) = &project {
+        cluster.set_project_file(&project.file)?;
+        let on_step = &|step: Step<'_>| tell_step(output, step);
+        Deployment { cluster: &cluster, project, on_step }.apply().await?;
+    }
+    summarize(context, &cluster).await
+}
+
+async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Result<(), CliError> {
+    let output = &context.output;
+    let (running, stopped): (Vec<_>, Vec<_>) =
+        cluster.nodes().into_iter().partition(|node| node.process().is_some());
+    if !args.program.is_empty() && args.program != cluster.program() {
+        cluster.set_program(args.program)?;
+        if !running.is_empty() {
+            let [down, up] = ["tidings down", "tidings up"].map(|it| cluster.command(it));
+            let names = names(&running);
+            output.hint(&format!("{names} still run the old program: `{down}`, then `{up}`"));
+        }
+    }
+    check_disk_space(context, &args.cluster, &stopped)?;
+    let has_others = cluster.nodes().iter().any(|node| node.settings_file().exists());
+    let mut started = Vec::new();
+    for node in stopped {
+        let is_new = !node.settings_file().exists();
+        let settings = match (context.has_config_file, is_new) {
+            (false, true) if has_others => cluster.settings_for_new_node()?,
+            (false, false) => node.config()?,
+            _ => context.load()?.config,
+        };
+        started.push(cluster.start(node, &settings)?);
+    }
+    let duration = wait_until_ready(cluster, &mut started).await?;
+    wait_until_voting(cluster).await?;
+
+    output.hint(&match started.len() {
+        0 => "all nodes were running already".to_owned(),
+        _ => format!("nodes are ready in {:.1} s", duration.as_secs_f64()),
+    });
+    Ok(())
+}
+
+/// The file that --project names, or else the file of the last `up`, or else the default file.
+fn find_project(args: &Args) -> Result<Option<Project>, CliError> {
+    let cluster = Cluster::open(&args.cluster.dir)?;
+    let last = cluster.as_ref().and_then(Cluster::project_file);
+    let found = last.into_iter().chain([Path::new(DEFAULT_FILE)]).find(|file| file.exists());
+    let Some(file) = args.project.as_deref().or(found) else { return Ok(None) };
+    let project = Project::load(file)?;
+    for service in project.services.iter().filter(|service| 0 < service.n_instances) {
+        service.check_program()?;
+    }
+    Ok(Some(project))
+}
+
+async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
+    let (output, reports) = (&context.output, reports(cluster).await?);
+    show(output, &reports)?;
+    let addresses = cluster.instances_addresses().join(",");
+    output.hint(&format!("services connect with TIDINGS_CONNECT={addresses}"));
+    let nodes = reports.into_iter().filter(|it| matches!(it.name, ProcessName::Node(_)));
+    let urls: Vec<_> = nodes.map(|report| report.url).collect();
+    context.output_of_servers(&urls).next(&["tidings topic create NAME", "tidings status"]);
+    let tell = |title: &str, commands: &[&str]| {
+        let commands: Vec<_> = commands.iter().map(|command| cluster.command(command)).collect();
+        output.hint(&format!("{title}: {}", commands.join("     ")));
+    };
+    tell("nodes", &["tidings ps", "tidings logs n1", "tidings kill n1", "tidings down"]);
+    if let Some(instance) = cluster.instances()?.first() {
+        let name = &instance.name.service;
+        let commands =
+            [format!("logs {name}"), format!("scale {name}=3"), format!("restart {name}")];
+        tell(
+            "instances",
+            &commands.map(|it| format!("tidings {it}")).each_ref().map(String::as_str),
+        );
+    }
+    Ok(())
+}
+
+/// `n_declared` is the number of nodes in the project file.
+fn open_or_create(
+    output: &Output,
+    args: &Args,
+    n_declared: Option<u16>,
+) -> Result<Cluster, CliError> {
+    let (dir, n_wanted) = (&args.cluster.dir, args.nodes.or(n_declared));
+    let Some(mut cluster) = Cluster::open(dir)? else {
+        return create(output, args, n_wanted.unwrap_or(NODES_DEFAULT));
+    };
+    let n_wanted = n_wanted.map_or(0, usize::from);
+    if (1..cluster.nodes().len()).contains(&n_wanted) {
+        let n_nodes = count_noun(cluster.nodes().len() as u64, "node");
+        let what = format!("the cluster in {} has {n_nodes}", dir.display());
+        let help = "remove some with `tidings node remove`, or leave out -n";
+        if args.nodes.is_some() {
+            return Err(CliError::Usage { what, help });
+        }
+        output.hint(&format!(
+            "{what}, more than the project asks for; `tidings node remove` removes some"
+        ));
+    }
+    while cluster.nodes().len() < n_wanted {
+        // The other nodes add it when it starts.
+        cluster.add_node(None)?;
+    }
+    let nodes = cluster.nodes();
+    if let Some(port) = args.port {
+        if nodes.iter().any(|node| node.process().is_some()) {
+            let what = "ports cannot change while nodes run".to_owned();
+            return Err(CliError::Usage { what, help: "stop them with `tidings down`" });
+        }
+        cluster.set_ports(&ports::choose(port, nodes.len() as u16)?)?;
+    }
+    Ok(cluster)
+}
+
+/// A new cluster. If there is data of a lone node, that node is the first, and the other nodes join
+/// it.
+fn create(output: &Output, args: &Args, n_nodes: u16) -> Result<Cluster, CliError> {
+    let (dir, port) = (&args.cluster.dir, args.port.unwrap_or(HTTP_PORT_DEFAULT));
+    let ports = ports::choose(port, n_nodes)?;
+    let Some(lone) = LoneNode::find(dir)? else {
+        return Ok(Cluster::create(dir, &ports, None)?);
+    };
+    let (first, others) = ports.split_first().expect("a cluster has nodes");
+    let mut cluster = Cluster::create(dir, &[*first], Some(&lone))?;
+    output.hint(&format!("{} continues with the data of {}", lone.id, lone.dir.display()));
+    for _ in others {
+        cluster.add_node(None)?;
+    }
+    Ok(cluster)
+}
+
+/// Three nodes on one disk need its space three times.
+fn check_disk_space(
+    context: &Context,
+    flags: &ClusterFlags,
+    stopped: &[ClusterNode],
+) -> Result<(), CliError> {
+    let n_new = stopped.iter().filter(|node| !node.data_dir().exists()).count() as u64;
+    if n_new == 0 {
+        return Ok(());
+    }
+    let stat = rustix::fs::statvfs(&flags.dir)
+        .map_err(|error| CliError::File { path: flags.dir.clone(), reason: error.to_string() })?;
+    let (free, needed) = (stat.f_bavail.saturating_mul(stat.f_frsize), n_new * DISK_FREE_BYTES_MIN);
+    let text = format!(
+        "disk space for {}: {} MiB needed, {} MiB free",
+        count_noun(n_new, "new node"),
+        needed / MIB,
+        free / MIB
+    );
+    if free < needed {
+        let help = "free some space, start fewer nodes with -n, or choose another --dir".to_owned();
+        return Err(CliError::Node { exit: 1, code: "T0617", what: text, help });
+    }
+    context.output.hint(&format!("{text} in {}", flags.dir.display()));
+    Ok(())
+}
+
+fn names(nodes: &[ClusterNode]) -> String {
+    let names: Vec<_> = nodes.iter().map(|node| node.id.to_string()).collect();
+    names.join(", ")
+}

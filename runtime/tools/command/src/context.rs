@@ -1,0 +1,228 @@
+//! The context that every command gets: global flags, output and configuration.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use tidings::node::Running;
+use tidings_client::NodeClient;
+use tidings_config::config::{Config, Secret};
+use tidings_config::load;
+use tidings_config::load::{Loaded, Options};
+use tidings_config::origin::Origin;
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
+use tidings_types::id::NodeId;
+
+use crate::error::CliError;
+use crate::output::{Format, Output};
+
+/// Settings that say which node a client command talks to.
+const SERVER_KEYS: [&str; 4] = ["client.server", "http.address", "http.port", "cluster.nodes"];
+
+/// Flags of all commands.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Global options")]
+pub struct Global {
+    /// URL of the node for client commands, as http://host:port; or several, with commas
+    #[arg(long, global = true, value_name = "URL")]
+    server: Option<String>,
+    /// File with the access token, which client commands send and a node requires
+    #[arg(long, global = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Timeout of one request
+    #[arg(long, global = true, value_name = "DURATION")]
+    timeout: Option<String>,
+    /// Configuration file
+    #[arg(long, global = true, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Output format
+    #[arg(short, long, global = true, value_enum, default_value_t)]
+    output: Format,
+    /// Print only errors to standard error
+    #[arg(short, long, global = true)]
+    quiet: bool,
+}
+
+/// Flags of commands that run a node or show its configuration.
+#[derive(Debug, Default, Args)]
+pub struct NodeFlags {
+    /// Which node of cluster.nodes this is, such as 2 or n2
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// HTTP port
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<u16>,
+    /// Data directory of the node
+    #[arg(long, value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// Address to listen on; addresses other than loopback need a token
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<String>,
+    /// Log level, or directives such as info,tidings_node=debug
+    #[arg(long, value_name = "LEVEL")]
+    log_level: Option<String>,
+    /// Log format: text or json
+    #[arg(long, value_name = "FORM")]
+    log_format: Option<String>,
+}
+
+/// Global flags and output of a command.
+#[derive(Debug)]
+pub struct Context {
+    pub output: Output,
+    /// Whether --config was given.
+    pub has_config_file: bool,
+    options: Options,
+}
+
+impl Context {
+    pub fn new(global: Global) -> Result<Self, CliError> {
+        let mut output = Output::new(global.output, global.quiet);
+        let shown = |path: &PathBuf| path.display().to_string();
+        for (name, value) in [
+            ("--config", global.config.as_ref().map(shown)),
+            ("--token-file", global.token_file.as_ref().map(shown)),
+            ("--server", global.server.clone()),
+        ] {
+            if let Some(value) = value {
+                output = output.with_node_flag(name, &value);
+            }
+        }
+        let token = global.token_file.map(read_token).transpose()?;
+        let has_config_file = global.config.is_some();
+        let options = Options::with_file(global.config)
+            .flag("--token-file", "http.token", token)
+            .flag("--server", "client.server", global.server)
+            .flag("--timeout", "client.timeout", global.timeout);
+        Ok(Self { output, has_config_file, options })
+    }
+
+    /// Configuration of a command that talks to a node.
+    pub fn load(&self) -> Result<Loaded, CliError> {
+        Ok(load(self.options.clone().for_client())?)
+    }
+
+    /// Configuration as this node of its cluster would read it.
+    pub fn load_as(&self, node: NodeId) -> Result<Loaded, CliError> {
+        let options = self.options.clone().flag("--node", "node.id", Some(node));
+        Ok(load(options.for_client())?)
+    }
+
+    /// Output of a command that runs a node: the commands that it suggests must reach that node.
+    pub fn output_of_node(&self, running: &Running) -> Output {
+        let (addr, mut url) = (running.addr(), running.url());
+        if addr.ip().is_unspecified() {
+            url = url.replace(&addr.to_string(), &format!("127.0.0.1:{}", addr.port()));
+        }
+        self.output_of_servers(&[url])
+    }
+
+    /// Output of a command that starts nodes, with their URLs.
+    pub fn output_of_servers(&self, urls: &[String]) -> Output {
+        let reached = self.client_config(Path::new(DEFAULT_DIR)).map(|config| config.server_urls());
+        let is_reached = reached.is_ok_and(|reached| reached.first() == urls.first());
+        let output = self.output.clone();
+        if is_reached { output } else { output.with_node_flag("--server", &urls.join(",")) }
+    }
+
+    /// Options of a command that runs a node.
+    pub fn node_options(&self, flags: &NodeFlags) -> Options {
+        let data = flags.data.as_ref().map(|data| data.display());
+        self.options
+            .clone()
+            .flag("--node", "node.id", flags.node.as_ref())
+            .flag("--port", "http.port", flags.port)
+            .flag("--data", "node.data_dir", data)
+            .flag("--address", "http.address", flags.address.as_ref())
+            .flag("--log-level", "log.level", flags.log_level.as_ref())
+            .flag("--log-format", "log.format", flags.log_format.as_ref())
+    }
+
+    /// Client for the configured nodes.
+    pub fn client(&self) -> Result<NodeClient, CliError> {
+        self.client_of(Path::new(DEFAULT_DIR))
+    }
+
+    /// The client for the cluster of `tidings up` in this directory, if no other node is
+    /// configured.
+    pub fn client_of(&self, dir: &Path) -> Result<NodeClient, CliError> {
+        Ok(self.client_with(&self.client_config(dir)?))
+    }
+
+    /// The client of a command that acts for a service. It prefers the credential of the service to the token of
+    /// an operator, unless `client.token` is set.
+    pub fn client_of_service(&self) -> Result<NodeClient, CliError> {
+        let mut config = self.client_config(Path::new(DEFAULT_DIR))?;
+        if self.load()?.origin("client.token") == Origin::Default {
+            if !config.credential.is_empty() {
+                config.client.token = config.credential.clone();
+            } else if !config.credential_file.as_os_str().is_empty() {
+                config.client.token = Secret::new(read_token(config.credential_file.clone())?);
+            }
+        }
+        Ok(self.client_with(&config))
+    }
+
+    fn client_with(&self, config: &Config) -> NodeClient {
+        let output = self.output.clone();
+        NodeClient::new(config)
+            .on_switch(move |error, url| output.hint(&format!("{error}; asked {url} instead")))
+    }
+
+    /// The cluster that `tidings up` started here, if client commands talk to it.
+    pub fn own_cluster(&self) -> Option<Cluster> {
+        let loaded = self.load().ok()?;
+        let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
+        if is_configured { None } else { Cluster::open(Path::new(DEFAULT_DIR)).ok()? }
+    }
+
+    /// Without a configured node, clients talk to the cluster that `tidings up` started here.
+    fn client_config(&self, dir: &Path) -> Result<Config, CliError> {
+        let loaded = self.load()?;
+        let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
+        let mut config = loaded.config;
+        if !is_configured && let Some(nodes) = cluster_nodes(dir)? {
+            let urls: Vec<_> = nodes.iter().flat_map(Config::server_urls).collect();
+            config.client.server = urls.join(",");
+            if let (true, Some(node)) = (config.client_token().is_empty(), nodes.first()) {
+                config.client.token = node.http.token.clone();
+            }
+        }
+        Ok(config)
+    }
+}
+
+/// Settings of the nodes of `tidings up`, if there are any. A node whose settings are missing or
+/// wrong is left out, because the other nodes can answer. If all nodes are left out, the command
+/// must not go to an unrelated node that has the default port.
+fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
+    let Some(cluster) = Cluster::open(dir)? else { return Ok(None) };
+    let prepared = cluster.nodes().into_iter().filter(|node| node.settings_file().exists());
+    let (mut nodes, mut failure) = (Vec::new(), None);
+    for node in prepared {
+        match node.config() {
+            Ok(config) => nodes.push(config),
+            Err(error) => failure = Some(error.into()),
+        }
+    }
+    if nodes.is_empty() { failure.map_or(Ok(None), Err) } else { Ok(Some(nodes)) }
+}
+
+/// Parses a number of nodes. An even number only adds costs.
+pub fn parse_n_nodes(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(n_nodes @ (1 | 3 | 5 | 7 | 9)) => Ok(n_nodes),
+        Ok(2 | 4 | 6 | 8) => {
+            let why = "an even number of nodes tolerates no more failures than one node fewer";
+            Err(format!("{why}; use 1, 3, 5, 7 or 9"))
+        }
+        _ => Err("it must be 1, 3, 5, 7 or 9".to_owned()),
+    }
+}
+
+fn read_token(path: PathBuf) -> Result<String, CliError> {
+    match fs::read_to_string(&path) {
+        Ok(token) => Ok(token.trim().to_owned()),
+        Err(error) => Err(CliError::File { path, reason: error.to_string() }),
+    }
+}

@@ -1,0 +1,109 @@
+//! One run of the bank workload: nodes, load and faults as in any run, and then the books.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_checker::history::HistoryEvent;
+use tidings_config::quantity::show_duration;
+use tokio::time::sleep;
+
+use crate::harness::NoAnswer;
+use crate::harness::bank::auditor::Auditor;
+use crate::harness::bank::books::Books;
+use crate::harness::bank::restore::{servers, tidings};
+use crate::harness::bank::service::TOPIC;
+use crate::harness::bank::transfers::Transfers;
+use crate::harness::inspect::Inspector;
+use crate::harness::journal::Journal;
+use crate::harness::nemesis::Nemesis;
+use crate::harness::recorder::Recorder;
+use crate::harness::run::{InconclusiveReasons, RunPlan, Screen};
+use crate::harness::run::{begin, expected, last_line, recorded, tell_panics, under_load};
+
+pub use crate::harness::bank::restore::Restore;
+
+/// The settings that only the bank workload has.
+pub struct BankPlan {
+    pub n_accounts: u32,
+    /// The age at which the topic loses its events.
+    pub retention: Option<Duration>,
+    /// Set if a backup is taken after two thirds of the load, and checked.
+    pub restore: Option<Restore>,
+}
+
+/// Executes a run, and writes its faults and publishes to its history. Returns the books of the cluster, and then
+/// of the restored cluster. If `end` resolves first, the run is inconclusive.
+///
+/// # Errors
+/// If the history cannot be written.
+pub async fn run(
+    (plan, bank): (RunPlan, &BankPlan),
+    screen: Screen<'_>,
+    end: impl Future<Output = ()>,
+) -> io::Result<(Vec<Books>, InconclusiveReasons)> {
+    let (history, mut books) = (plan.history.clone(), Vec::new());
+    let logs = plan.system.processes.iter().map(|node| &node.command.log);
+    let logs: Vec<_> = logs.chain(bank.restore.iter().map(|it| &it.command.log)).cloned().collect();
+    let work = async |recorder: Recorder, doubts: &mut InconclusiveReasons| {
+        if let Err(error) = Box::pin(all((plan, bank), &recorder, screen, &mut books)).await {
+            doubts.push(format!("{error}; {}", last_line(&logs)));
+        }
+        (1..).zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
+    };
+    let doubts = recorded(&history, work, end).await?;
+    Ok((books, doubts))
+}
+
+async fn all(
+    (plan, bank): (RunPlan, &BankPlan),
+    recorder: &Recorder,
+    screen: Screen<'_>,
+    books: &mut Vec<Books>,
+) -> Result<(), NoAnswer> {
+    recorder.record_first(HistoryEvent::Run(expected(&plan)));
+    let (workload, system) = (Arc::new(plan.workload), plan.system);
+    let (n_nodes, n_processes) = (system.n_nodes.into(), system.processes.len());
+    let journal = Journal::new(n_nodes, n_processes, Arc::clone(&workload), recorder.clone());
+    let mut nemesis = Nemesis::new(system, journal.clone(), recorder.clone(), false)?;
+    let mut first = Inspector::new(1, Arc::clone(&workload), journal.clone(), recorder.clone());
+    begin(&mut nemesis, &mut first).await?;
+    if let Some(age) = bank.retention {
+        let words = ["topic", "set", TOPIC, "--age", &show_duration(age)].map(Into::into);
+        tidings([servers(&journal)].into_iter().chain(words)).await?;
+    }
+
+    let transfers = Transfers::new(Arc::clone(&workload), bank.n_accounts, recorder.clone());
+    let name = "the cluster".to_owned();
+    let mut auditor = Auditor::new(Books { name, ..Books::default() }, bank.n_accounts);
+    let load = transfers.start(journal.addresses());
+    let faults = under_load(load, &workload, &plan.planned, &mut nemesis, screen);
+    let backup = async {
+        let restore = bank.restore.as_ref()?;
+        sleep(workload.wall * 2 / 3).await;
+        Some((restore, restore.back_up(&journal, &transfers).await))
+    };
+    let (survived, backup) = tokio::select! {
+        both = async { tokio::join!(faults, backup) } => both,
+        never = auditor.follow(journal.addresses()) => match never {},
+    };
+    let fail = |message| recorder.record(HistoryEvent::Panicked { node: 0, message });
+    if let Err(error) = survived {
+        fail(error.to_string());
+        nemesis.restore_services().await?;
+    }
+
+    (screen.say)("waiting until all transfers are settled and all holds have expired");
+    let with_port = |node| Some((format!("n{node}"), journal.address(node).port?));
+    let nodes: Option<Vec<_>> = nemesis.members().into_iter().map(with_port).collect();
+    auditor.close(&nodes.ok_or("a node is not ready")?).await?;
+    nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
+    books.push(Books { acknowledged: transfers.acknowledged(), ..auditor.books });
+    if let Some(((restore, promised), original)) = backup.zip(books.first()) {
+        (screen.say)("restoring the backup into a new cluster");
+        let promised = promised.map_err(|error| format!("the backup has failed: {error}"))?;
+        let restored = restore.books(promised, original, bank.n_accounts).await;
+        books.push(restored.map_err(|error| format!("the restore has failed: {error}"))?);
+    }
+    Ok(())
+}

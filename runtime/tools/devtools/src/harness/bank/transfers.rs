@@ -1,0 +1,106 @@
+//! The load of the bank: publishes debits, holds and captures, and repeats each until it is acknowledged.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use serde_json::json;
+use tidings::Event;
+use tidings_admin::handler_journal::now_us;
+use tidings_checker::history::HistoryEvent;
+use tidings_client::PublishOutcome;
+use tidings_types::seam::{Rng, SplitMix};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::harness::bank::account::{Action, OPENING_CENTS, Posting};
+use crate::harness::bank::books::wall_ms;
+use crate::harness::load::{Address, Load, LoadClient};
+use crate::harness::publish::Acks;
+use crate::harness::recorder::Recorder;
+use crate::harness::workload::Workload;
+
+/// The longest hold. Each capture comes after half of it, so some captures race their timers.
+pub(super) const HOLD_MS_MAX: u64 = 2_000;
+/// Of this many publishes, the first is a hold, the second is a capture, and the rest are debits.
+const CYCLE: u64 = 5;
+/// The first accounts are hot: together they are a quarter of all payers and payees.
+const N_HOT: u64 = 4;
+const PUBLISHERS: u32 = 48;
+const REPEAT_AFTER: Duration = Duration::from_millis(20);
+
+/// The publishes of a run. Cheap to clone; all clones share the acknowledgements.
+#[derive(Clone)]
+pub(super) struct Transfers {
+    workload: Arc<Workload>,
+    n_accounts: u32,
+    recorder: Recorder,
+    acknowledged: Arc<Mutex<Vec<(usize, Posting)>>>,
+}
+
+impl Transfers {
+    pub(super) fn new(workload: Arc<Workload>, n_accounts: u32, recorder: Recorder) -> Self {
+        Self { workload, n_accounts, recorder, acknowledged: Arc::default() }
+    }
+
+    /// Starts the load; the receiver reports the acknowledgements.
+    pub(super) fn start(
+        &self,
+        addresses: watch::Receiver<Vec<Address>>,
+    ) -> (Load, watch::Receiver<Acks>) {
+        let (acks, seen) = watch::channel(Acks::default());
+        let run = |_, client| self.clone().publish(client, acks.clone());
+        (Load::start(PUBLISHERS, self.workload.rate(), self.workload.wall, addresses, run), seen)
+    }
+
+    /// The postings that are acknowledged so far, each with its offset.
+    pub(super) fn acknowledged(&self) -> Vec<(usize, Posting)> {
+        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn publish(self, mut client: LoadClient, acks: watch::Sender<Acks>) {
+        let path = format!("/v1/topics/{}/events", Posting::TOPIC);
+        while let Some(op) = client.next(1).await {
+            let posting = self.posting(op);
+            let (id, key) = (format!("bank-{op}"), posting.account.to_string());
+            let body = json!({ "id": id, "type": Posting::TYPE, "key": key, "data": posting });
+            let (first, sent_us) = loop {
+                let sent_us = now_us();
+                self.recorder.record(
+                    match client.client.publish(&path, false, body.to_string()).await {
+                        PublishOutcome::Stored { first } => break (first, sent_us),
+                        PublishOutcome::Refused { error } => HistoryEvent::Refused { op, error },
+                        PublishOutcome::Unknown { error } => HistoryEvent::Unknown { op, error },
+                    },
+                );
+                sleep(REPEAT_AFTER).await;
+                if !client.connect_elsewhere().await {
+                    return;
+                }
+            };
+            self.recorder.record(HistoryEvent::Published { op, first });
+            let acknowledged = (first as usize, posting);
+            self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
+            acks.send_modify(|acks| acks.add(sent_us, 1));
+        }
+    }
+
+    /// The posting with this number. Only its time does not follow from the seed.
+    fn posting(&self, number: u64) -> Posting {
+        let n_since_hold = self.workload.rate() * HOLD_MS_MAX / 2_000 / CYCLE * CYCLE + 1;
+        if number % CYCLE == 1 && n_since_hold <= number {
+            return Posting { action: Action::Capture, ..self.posting(number - n_since_hold) };
+        }
+        let mut rng =
+            SplitMix::new(self.workload.seed ^ number.wrapping_mul(0xA24B_AED4_963E_E407));
+        let [account, to] = [(); 2].map(|()| {
+            let n_candidates = if rng.below(4) == 0 { N_HOT } else { self.n_accounts.into() };
+            rng.below(n_candidates) as u32
+        });
+        let cents = 1 + rng.below(OPENING_CENTS as u64 / 2) as i64;
+        let action = match number % CYCLE {
+            0 => Action::Hold { to, cents, sent_ms: wall_ms(), for_ms: rng.below(HOLD_MS_MAX) },
+            _ => Action::Debit { to, cents },
+        };
+        Posting { account, transfer: number, action }
+    }
+}

@@ -1,0 +1,262 @@
+//! Queries the nodes: ack floors during the run, and everything that they hold after the drain.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tidings::api::{
+    DeadLetterInfo, DeadLetterList, EventInfo, GroupInfo, NodeInfo, StatusInfo, TopicInfo,
+};
+use tidings_checker::history::HistoryEvent;
+use tidings_client::Connection;
+use tidings_types::name::{GroupOwner, service_of};
+use tokio::time::{Instant, sleep};
+
+use crate::harness::NoAnswer;
+use crate::harness::in_flight::Position;
+use crate::harness::journal::Journal;
+use crate::harness::recorder::Recorder;
+use crate::harness::workload::Workload;
+
+/// Interval of the queries.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Repeating timers never end. So the drain does not wait for events that are stored this long after its last
+/// progress, unless they fail.
+const FOLLOW_UP: Duration = Duration::from_secs(5);
+pub(super) const PAGE_EVENTS: u64 = 5_000;
+
+/// Queries one node and records the responses.
+pub(super) struct Inspector {
+    pub(super) node: u32,
+    client: Connection,
+    journal: Journal,
+    recorder: Recorder,
+    workload: Arc<Workload>,
+    /// The last recorded ack floors, by group and topic.
+    floors: BTreeMap<(u32, u32), u64>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Page {
+    pub(super) events: Vec<EventInfo>,
+    pub(super) next: u64,
+}
+
+impl Inspector {
+    pub(super) fn new(
+        node: u32,
+        workload: Arc<Workload>,
+        journal: Journal,
+        recorder: Recorder,
+    ) -> Self {
+        let (client, floors) = (Connection::local(0), BTreeMap::new());
+        Self { node, client, journal, recorder, workload, floors }
+    }
+
+    /// Queries status and floors repeatedly. Never returns.
+    pub(super) async fn watch(mut self) {
+        loop {
+            // A killed node does not respond; the restarted node will.
+            let _ = self.status().await;
+            let _ = self.groups().await;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Records the ack floors on the run's topics, and returns the groups of all services.
+    pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
+        let incarnation = self.journal.address(self.node).incarnation;
+        let mut groups: Vec<GroupInfo> = self.get("/v1/groups").await?;
+        // These groups copy events that a broker stores.
+        groups.retain(|group| !group.name.starts_with("bridge."));
+        // The group of a broadcast service ends with its instance, and the next instance starts again.
+        for group in groups.extract_if(.., |group| is_of_one_instance(&group.name)) {
+            self.journal.update_group(&group.name, |summary| {
+                summary.replays = true;
+                if summary.n_dead_letters < group.dead_letters {
+                    summary.n_dead_letters = group.dead_letters;
+                    summary.first_dead_letter.get_or_insert_with(|| format!("in {}", group.name));
+                }
+            });
+        }
+        let names = self.journal.names();
+        for group in &groups {
+            if let Some(state) = &group.keyed_state {
+                self.journal.update_group(&group.name, |summary| summary.n_timers = state.timers);
+            }
+            for subscription in &group.subscriptions {
+                let place = names.group(&group.name).zip(names.topic(&subscription.topic));
+                let Some(place) = place else { continue };
+                let Some((floor, end)) = subscription.ack_floor.zip(subscription.end) else {
+                    continue;
+                };
+                self.tell_floor(place, floor, incarnation);
+                self.journal.report(place, Position { floor, end, lag: subscription.lag });
+            }
+        }
+        Ok(groups)
+    }
+
+    /// Records term, commit and applied index of the replica, and returns the applied index.
+    pub(super) async fn status(&mut self) -> Result<u64, NoAnswer> {
+        let incarnation = self.journal.address(self.node).incarnation;
+        let status: StatusInfo = self.get("/v1/status").await?;
+        let StatusInfo { term, commit_index: commit, applied_index: applied, .. } = status;
+        let leads = status.role == "leader";
+        // The status has no last index; it is at least the commit index.
+        let last = commit;
+        let node = self.node;
+        let seen = HistoryEvent::Status { node, term, leads, commit, applied, last };
+        self.journal.tell(node, incarnation, seen);
+        Ok(applied)
+    }
+
+    /// The nodes that vote.
+    pub(super) async fn voters(&mut self) -> Result<BTreeSet<String>, NoAnswer> {
+        let nodes: Vec<NodeInfo> = self.get("/v1/nodes").await?;
+        Ok(nodes.into_iter().filter(|node| node.member == "voter").map(|node| node.name).collect())
+    }
+
+    /// Waits until every group has settled all events, as long as they make progress: slow handlers
+    /// may need much longer than the load. Returns the groups that have events left after `timeout`
+    /// without progress.
+    pub(super) async fn drain(
+        &mut self,
+        timeout: Duration,
+        show: impl Fn(u64),
+    ) -> Result<Vec<GroupInfo>, NoAnswer> {
+        let (mut progress_at, mut n_before, mut n_finished) = (Instant::now(), u64::MAX, 0);
+        loop {
+            let mut groups = self.groups().await?;
+            groups.retain(|group| 0 < group.lag);
+            let n_unsettled = groups.iter().map(|group| group.lag).sum();
+            show(n_unsettled);
+            // The lag alone does not show the progress of handlers that emit events.
+            if n_unsettled < n_before || n_finished < self.journal.n_finished() {
+                (n_before, n_finished) = (n_unsettled, self.journal.n_finished());
+                progress_at = Instant::now();
+            }
+            let keeps_up = |group: &GroupInfo| {
+                let oldest = Duration::from_millis(group.oldest_unsettled_ms);
+                group.retrying == 0 && oldest + FOLLOW_UP < progress_at.elapsed()
+            };
+            groups.retain(|group| !keeps_up(group));
+            if groups.is_empty() || timeout < progress_at.elapsed() {
+                return Ok(groups);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads all topics.
+    pub(super) async fn read(&mut self) -> Result<(), NoAnswer> {
+        for (number, name) in (1..).zip(self.journal.names().topics) {
+            let topic: TopicInfo = self.get(&format!("/v1/topics/{name}")).await?;
+            let (start, end) = (topic.start, topic.end);
+            let mut next = start;
+            while next < end {
+                let path = format!("/v1/topics/{name}/events?from={next}&limit={PAGE_EVENTS}");
+                let page: Page = self.get(&path).await?;
+                if page.events.is_empty() {
+                    break;
+                }
+                next = page.next;
+                page.events.iter().for_each(|event| self.tell_read(number, event));
+            }
+            let (node, topic) = (self.node, number);
+            self.recorder.record(HistoryEvent::ReadThrough { node, topic, start, end });
+        }
+        Ok(())
+    }
+
+    /// Records the dead letters of every group.
+    pub(super) async fn dead_letters(&mut self) -> Result<(), NoAnswer> {
+        let names = self.journal.names();
+        for group in self.groups().await? {
+            let listed = self.list_dead_letters(&group.name).await?;
+            let places: BTreeSet<_> =
+                listed.iter().map(|it| (&it.topic, it.event.offset)).collect();
+            if places.len() as u64 != group.dead_letters {
+                let (name, n_dead, n_listed) = (group.name, group.dead_letters, places.len());
+                return Err(format!("{name} lists {n_listed} of {n_dead} dead letters").into());
+            }
+            for dead_letter in &listed {
+                let place = names.group(&group.name).zip(names.topic(&dead_letter.topic));
+                place
+                    .into_iter()
+                    .for_each(|(group, topic)| self.tell_dead(group, topic, dead_letter));
+                self.count_dead(dead_letter);
+            }
+        }
+        Ok(())
+    }
+
+    async fn list_dead_letters(&mut self, group: &str) -> Result<Vec<DeadLetterInfo>, NoAnswer> {
+        let mut listed: Vec<DeadLetterInfo> = Vec::new();
+        loop {
+            let after = listed.last().map(|it| format!("?after={}@{}", it.topic, it.event.offset));
+            let path = format!("/v1/groups/{group}/dead{}", after.unwrap_or_default());
+            let DeadLetterList { dead_letters, next, .. } = self.get(&path).await?;
+            let is_last = next.is_none() || dead_letters.is_empty();
+            listed.extend(dead_letters);
+            if is_last {
+                return Ok(listed);
+            }
+        }
+    }
+
+    /// Counts a dead letter against its service.
+    fn count_dead(&self, DeadLetterInfo { group, reason, message, event, .. }: &DeadLetterInfo) {
+        // The run has killed three processes during a slow handler. A process that crashes by
+        // itself fails the run anyway.
+        if reason == "process_crashed" {
+            return;
+        }
+        self.journal.update_group(group, |summary| {
+            summary.n_dead_letters += 1;
+            let text = || format!("a {} ({reason}): {message}", event.kind);
+            summary.first_dead_letter.get_or_insert_with(text);
+        });
+    }
+
+    async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, NoAnswer> {
+        let port = self.journal.address(self.node).port;
+        self.client.switch_to(port.ok_or("the node takes no work")?);
+        Ok(self.client.get(path).await?.json()?)
+    }
+
+    fn tell_floor(&mut self, (group, topic): (u32, u32), floor: u64, incarnation: u64) {
+        if self.floors.insert((group, topic), floor) != Some(floor) {
+            let node = self.node;
+            let seen = HistoryEvent::Floor { node, group, topic, floor };
+            self.journal.tell(node, incarnation, seen);
+        }
+    }
+
+    fn tell_read(&self, topic: u32, info: &EventInfo) {
+        // Services may publish events of their own.
+        if let Some((event, is_whole)) = self.workload.recognise(info) {
+            let (node, offset) = (self.node, info.offset);
+            self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
+        }
+    }
+
+    fn tell_dead(&self, group: u32, topic: u32, dead_letter: &DeadLetterInfo) {
+        let Some((event, _)) = self.workload.recognise(&dead_letter.event) else { return };
+        self.recorder.record(HistoryEvent::DeadLetter {
+            group,
+            topic,
+            offset: dead_letter.event.offset,
+            event,
+            attempts: dead_letter.attempts,
+            is_fatal: dead_letter.reason != "attempts_exhausted",
+        });
+    }
+}
+
+fn is_of_one_instance(group: &str) -> bool {
+    let owner = service_of(group).1.and_then(GroupOwner::parse);
+    matches!(owner, Some(GroupOwner::Process(process)) if process.is_instance())
+}

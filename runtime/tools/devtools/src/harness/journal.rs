@@ -1,0 +1,494 @@
+//! Reads the journals that the handlers of all nodes and instances write, and adds their lines to the history.
+//!
+//! The lines of several nodes do not arrive in their order. So each has the time at which it was
+//! written, by a clock that all processes share, and the history is sorted by it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufRead, BufReader};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
+use tidings_checker::history::{HandlerOutcome, HistoryEvent, Key};
+use tidings_checker::program::{GroupSummary, ProgramSummary};
+use tidings_types::name::service_of;
+use tidings_types::timer::EXPIRY_TYPE;
+use tokio::sync::watch;
+
+use crate::harness::in_flight::{InFlight, Position, Subscription};
+use crate::harness::load::Address;
+use crate::harness::recorder::Recorder;
+use crate::harness::workload::{Workload, number_of};
+
+/// Most worker incarnations in one process.
+const WORKERS_OF_PROCESS: u64 = 1 << 32;
+/// How long the rest of a journal may take after the end of its process.
+const REST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Names of groups and topics; the history has their indexes, counted from 1.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Names {
+    pub(super) groups: Vec<String>,
+    pub(super) topics: Vec<String>,
+}
+
+impl Names {
+    pub(super) fn group(&self, name: &str) -> Option<u32> {
+        (1..).zip(&self.groups).find(|(_, group)| *group == name).map(|(idx, _)| idx)
+    }
+
+    pub(super) fn topic(&self, name: &str) -> Option<u32> {
+        (1..).zip(&self.topics).find(|(_, topic)| *topic == name).map(|(idx, _)| idx)
+    }
+}
+
+/// The journals of all runs of all nodes. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Journal {
+    inner: Arc<Mutex<Inner>>,
+    addresses: watch::Sender<Vec<Address>>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    recorder: Recorder,
+    workload: Arc<Workload>,
+    names: Names,
+    /// Node 1 is the first.
+    nodes: Vec<NodeJournal>,
+    in_flight: InFlight,
+    /// The highest epoch in which a group has handled a key of a topic.
+    epochs: BTreeMap<(Subscription, Key), u64>,
+    /// Handlers that started on the events of each stream.
+    n_started_by_stream: BTreeMap<usize, u64>,
+    /// Handlers of each service, and how often they started on any event.
+    services: BTreeMap<String, GroupSummary>,
+    /// Recorded handlers that still run: node, worker, topic and offset.
+    running: BTreeSet<(u32, u64, u32, u64)>,
+    n_handlers: u64,
+    n_finished: u64,
+    n_garbled: u64,
+}
+
+#[derive(Debug, Default)]
+struct NodeJournal {
+    incarnation: u64,
+    is_running: bool,
+    /// Processes that have connected so far.
+    n_connections: u64,
+    is_connected: bool,
+    /// Handler calls of the current process.
+    n_started: u64,
+    pause: Option<Pause>,
+    /// The groups for which its processes have handlers.
+    groups: BTreeSet<String>,
+    /// Whether its program was replaced.
+    has_new_version: bool,
+}
+
+/// The last time that a process was stopped and continued.
+#[derive(Debug)]
+struct Pause {
+    since_us: u64,
+    until_us: u64,
+    /// Workers that have written a line since.
+    workers: BTreeSet<u64>,
+}
+
+impl Journal {
+    /// The first `n_nodes` processes are nodes. The other processes are instances, which have no address.
+    pub(super) fn new(
+        n_nodes: usize,
+        n_processes: usize,
+        workload: Arc<Workload>,
+        recorder: Recorder,
+    ) -> Self {
+        let nodes = (0..n_processes).map(|_| NodeJournal::default()).collect();
+        let names = Names { groups: Vec::new(), topics: workload.topics() };
+        let inner = Inner {
+            recorder,
+            workload,
+            names,
+            nodes,
+            in_flight: InFlight::default(),
+            epochs: BTreeMap::new(),
+            n_started_by_stream: BTreeMap::new(),
+            services: BTreeMap::new(),
+            running: BTreeSet::new(),
+            n_handlers: 0,
+            n_finished: 0,
+            n_garbled: 0,
+        };
+        let addresses = watch::Sender::new(vec![Address::default(); n_nodes]);
+        Self { inner: Arc::new(Mutex::new(inner)), addresses }
+    }
+
+    /// Starts a thread that reads the journals of all processes of this node.
+    pub(super) fn listen(&self, node: u32, socket: &Path) -> io::Result<()> {
+        let (listener, journal) = (UnixListener::bind(socket)?, self.clone());
+        let read = move || {
+            while let Ok((stream, _)) = listener.accept() {
+                let process = journal.lock(|inner| {
+                    let of_node = inner.node(node);
+                    of_node.is_connected = true;
+                    of_node.n_connections += 1;
+                    of_node.n_connections
+                });
+                journal.read(node, process, stream);
+                journal.lock(|inner| inner.node(node).is_connected = false);
+            }
+        };
+        std::thread::Builder::new().name("verify-journal".to_owned()).spawn(read)?;
+        Ok(())
+    }
+
+    fn read(&self, node: u32, process: u64, stream: UnixStream) {
+        let (mut stream, mut line) = (BufReader::new(stream), String::new());
+        // A line without an end was cut off by a crash.
+        while stream.read_line(&mut line).is_ok() && line.ends_with('\n') {
+            self.lock(|inner| match parse(&line) {
+                Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
+                Some(JournalLine::Replay { group }) => inner.service(&group).replays = true,
+                // The author has not written this handler.
+                Some(JournalLine::Handler { kind, .. }) if kind == EXPIRY_TYPE => {}
+                Some(JournalLine::Handler { group, topic, kind }) => {
+                    inner.node(node).groups.insert(group.clone());
+                    let (service, handler) = (inner.service(&group), (topic, kind));
+                    if !service.handlers.contains(&handler) {
+                        service.handlers.push(handler);
+                    }
+                }
+                None => inner.n_garbled += 1,
+            });
+            line.clear();
+        }
+    }
+
+    /// From now on, the handlers of these groups are recorded.
+    pub(super) fn set_groups(&self, groups: Vec<String>) {
+        self.lock(|inner| inner.names.groups = groups);
+    }
+
+    pub(super) fn names(&self) -> Names {
+        self.lock(|inner| inner.names.clone())
+    }
+
+    /// A process of this node starts.
+    pub(super) fn started(&self, node: u32) {
+        let incarnation = self.lock(|inner| {
+            inner.recorder.record(HistoryEvent::Up { node });
+            let of_node = inner.node(node);
+            (of_node.incarnation, of_node.is_running) = (of_node.incarnation + 1, true);
+            (of_node.pause, of_node.n_started) = (None, 0);
+            of_node.incarnation
+        });
+        self.set_address(node, Address { incarnation, port: None });
+    }
+
+    /// The next processes of this instance run the new version of its program.
+    pub(super) fn deployed(&self, node: u32) {
+        self.lock(|inner| {
+            inner.node(node).has_new_version = true;
+            for group in inner.node(node).groups.clone() {
+                inner.service(&group).new_version.get_or_insert_default();
+            }
+        });
+    }
+
+    /// The node is ready, at this HTTP port.
+    pub(super) fn ready(&self, node: u32, port: u16) {
+        self.set_address(node, Address { port: Some(port), ..self.address(node) });
+    }
+
+    /// Records a response of a node, unless its process has ended since it was asked.
+    pub(super) fn tell(&self, node: u32, incarnation: u64, seen: HistoryEvent) {
+        self.lock(|inner| {
+            let of_node = inner.node(node);
+            let is_current = of_node.incarnation == incarnation && of_node.is_running;
+            if is_current {
+                inner.recorder.record(seen);
+            }
+        });
+    }
+
+    /// A process of this node was continued, after it was stopped at this time.
+    pub(super) fn resumed(&self, node: u32, since_us: u64) {
+        let pause = Pause { since_us, until_us: now_us(), workers: BTreeSet::new() };
+        self.lock(|inner| inner.node(node).pause = Some(pause));
+    }
+
+    /// The process of this node has ended: waits for the rest of its journal.
+    #[expect(clippy::disallowed_methods, reason = "the thread that reads the journal ends at once")]
+    pub(super) fn end(&self, node: u32) {
+        let deadline = Instant::now() + REST_TIMEOUT;
+        while self.lock(|inner| inner.node(node).is_connected) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        self.lock(|inner| inner.node(node).is_running = false);
+        self.set_address(node, Address { port: None, ..self.address(node) });
+    }
+
+    /// As [`Journal::end`], after a shutdown. Nothing is in flight, except for the events of handlers
+    /// that took longer than the node waits for them.
+    pub(super) fn stopped(&self, node: u32) {
+        self.end(node);
+        self.lock(|inner| {
+            let (_, in_flight) = inner.end_process(node);
+            inner.recorder.record(HistoryEvent::Down { node, in_flight });
+        });
+    }
+
+    /// As [`Journal::end`], after a crash. Commits at a broker cannot be seen from here, so there all
+    /// events that the process has started count as in flight.
+    pub(super) fn crashed(&self, node: u32, has_broker: bool) {
+        self.end(node);
+        self.lock(|inner| {
+            let (n_unsettled, _) = inner.end_process(node);
+            let in_flight = if has_broker { inner.node(node).n_started } else { n_unsettled };
+            inner.recorder.record(HistoryEvent::Down { node, in_flight });
+        });
+    }
+
+    /// A node reported the position of a group on a topic.
+    pub(super) fn report(&self, subscription: Subscription, position: Position) {
+        self.lock(|inner| inner.in_flight.report(subscription, position));
+    }
+
+    /// Changes the summary of a group of the program.
+    pub(super) fn update_group(&self, group: &str, update: impl FnOnce(&mut GroupSummary)) {
+        self.lock(|inner| update(inner.service(group)));
+    }
+
+    /// A summary of the program's services so far. It contains no allowances yet.
+    pub(super) fn summary(&self) -> ProgramSummary {
+        self.lock(|inner| ProgramSummary {
+            types: inner.workload.types(&inner.n_started_by_stream),
+            groups: inner.services.clone(),
+            allowed: BTreeMap::new(),
+        })
+    }
+
+    /// How often a group has handled, ignored or given up an event of the run.
+    pub(super) fn n_finished(&self) -> u64 {
+        self.lock(|inner| inner.n_finished)
+    }
+
+    /// Number of handlers that have started.
+    pub(super) fn n_started(&self) -> u64 {
+        self.lock(|inner| inner.n_handlers)
+    }
+
+    /// Number of unreadable lines. With any, the run is inconclusive.
+    pub(super) fn n_garbled(&self) -> u64 {
+        self.lock(|inner| inner.n_garbled)
+    }
+
+    /// Follows the processes of all nodes and their ports. Node 1 is the first.
+    pub(super) fn addresses(&self) -> watch::Receiver<Vec<Address>> {
+        self.addresses.subscribe()
+    }
+
+    pub(super) fn address(&self, node: u32) -> Address {
+        self.addresses.borrow().get(node as usize - 1).copied().unwrap_or_default()
+    }
+
+    fn set_address(&self, node: u32, address: Address) {
+        self.addresses.send_modify(|addresses| {
+            if let Some(known) = addresses.get_mut(node as usize - 1) {
+                *known = address;
+            }
+        });
+    }
+
+    fn lock<T>(&self, act: impl FnOnce(&mut Inner) -> T) -> T {
+        act(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl Inner {
+    fn node(&mut self, node: u32) -> &mut NodeJournal {
+        self.nodes.get_mut(node as usize - 1).expect("nodes are numbered from 1")
+    }
+
+    fn service(&mut self, group: &str) -> &mut GroupSummary {
+        self.services.entry(service_of(group).0.to_owned()).or_default()
+    }
+
+    /// Returns how many events of the ended process may be unsettled, and how many handlers still ran.
+    fn end_process(&mut self, node: u32) -> (u64, u64) {
+        let n_before = self.running.len();
+        self.running.retain(|(of_node, ..)| *of_node != node);
+        (self.in_flight.end_process(node), (n_before - self.running.len()) as u64)
+    }
+
+    /// Counts a step in the summary of its service.
+    fn count(
+        &mut self,
+        node: u32,
+        JournalEntry { group, topic, step, .. }: &JournalEntry,
+        is_of_run: bool,
+    ) {
+        let is_new = self.node(node).has_new_version;
+        let (service, n_succeeded) = (self.service(group), u64::from(*step == HandlerStep::Done));
+        service.n_succeeded += n_succeeded;
+        if is_new {
+            let version = service.new_version.get_or_insert_default();
+            version.n_delivered +=
+                u64::from(matches!(step, HandlerStep::Start { .. } | HandlerStep::Ignored { .. }));
+            version.n_succeeded += n_succeeded;
+        }
+        let HandlerStep::Start { id, .. } = step else { return };
+        service.n_started += 1;
+        service.topics_started.insert(topic.clone());
+        if !is_of_run || number_of(id).is_none() {
+            service.topics_unrecorded.insert(topic.clone());
+        }
+        if let Some(event) = number_of(id) {
+            *self.n_started_by_stream.entry(self.workload.place(event).0).or_default() += 1;
+        }
+    }
+
+    /// Adds a line to the history. Groups that joined later, and events that other publishers have
+    /// published, are left out.
+    fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
+        let JournalEntry { at_us, worker: number, offset, .. } = *entry;
+        let place = self.names.group(&entry.group).zip(self.names.topic(&entry.topic));
+        self.count(node, entry, place.is_some());
+        let Some((group, topic)) = place else { return };
+        let worker = process * WORKERS_OF_PROCESS + number;
+        let decided_us = self.node(node).decided_at(number, at_us);
+        let handler = (node, worker, topic, offset);
+        let outcome = match &entry.step {
+            HandlerStep::Start { id, attempt, fence } => {
+                let Some(event) = number_of(id) else { return };
+                self.running.insert(handler);
+                self.n_handlers += 1;
+                self.node(node).n_started += 1;
+                self.in_flight.start(node, (group, topic), offset);
+                let key = self.workload.key(event);
+                let newest = self.epochs.entry(((group, topic), key)).or_default();
+                *newest = (*newest).max(*fence);
+                let at_us = if *fence < *newest { decided_us } else { at_us };
+                let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
+                return self.recorder.record_at(
+                    at_us,
+                    HistoryEvent::Started {
+                        group,
+                        node,
+                        worker,
+                        topic,
+                        offset,
+                        event,
+                        key,
+                        is_whole,
+                        attempt,
+                        epoch,
+                    },
+                );
+            }
+            HandlerStep::Ignored { id } => {
+                if number_of(id).is_some() {
+                    self.n_finished += 1;
+                    self.recorder.record_at(at_us, HistoryEvent::Ignored { group, topic, offset });
+                }
+                return;
+            }
+            HandlerStep::Done => HandlerOutcome::Done,
+            HandlerStep::Again => HandlerOutcome::Again,
+            HandlerStep::Dead => HandlerOutcome::Dead,
+            HandlerStep::Void => HandlerOutcome::Lost,
+        };
+        if self.running.remove(&handler) {
+            self.n_finished +=
+                u64::from(matches!(outcome, HandlerOutcome::Done | HandlerOutcome::Dead));
+            let seen = HistoryEvent::Ended { group, node, worker, topic, offset, outcome };
+            self.recorder.record_at(at_us, seen);
+        }
+    }
+}
+
+impl NodeJournal {
+    /// When a worker may have decided to start the event whose line has this time: if its process was
+    /// stopped between the two, before the pause. Only a fencing token can stop such a handler.
+    fn decided_at(&mut self, worker: u64, at_us: u64) -> u64 {
+        let Some(pause) = self.pause.as_mut().filter(|pause| pause.until_us <= at_us) else {
+            return at_us;
+        };
+        let is_first = pause.workers.insert(worker);
+        let was_stopped = is_first && at_us < pause.until_us + DECISION_US;
+        if was_stopped { pause.since_us } else { at_us }
+    }
+}
+
+/// A worker that has decided to start an event calls the handler within this time.
+const DECISION_US: u64 = 20_000;
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::io::Write;
+
+    use crate::harness::workload::Stream;
+    use tidings_checker::history::jsonl;
+
+    use super::*;
+
+    /// After a crash in the middle of a line, all complete lines are in the history before the
+    /// crash, the incomplete line is not, and events that may be redelivered are counted.
+    #[test]
+    fn a_journal_is_read_to_its_last_whole_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, socket) = (dir.path().join("history.jsonl"), dir.path().join("n2.sock"));
+        let (recorder, writing) = Recorder::begin(&path).unwrap();
+        let streams = vec![Stream::of_own(100, 10, 200)];
+        let workload = Workload { seed: 1, wall: Duration::from_secs(1), streams };
+        let journal = Journal::new(2, 2, Arc::new(workload), recorder);
+        journal.set_groups(vec!["mail".to_owned()]);
+        journal.listen(2, &socket).unwrap();
+        journal.started(2);
+        journal.ready(2, 4_711);
+        assert_eq!(journal.address(2), Address { incarnation: 1, port: Some(4_711) });
+        let mut stream = UnixStream::connect(&socket).unwrap();
+        let at = now_us();
+        let text = format!(
+            "start {at} mail 1 verify 5 v9 1 1\nend {at} mail 1 verify 5 done\nnonsense\n\
+             start {at} mail 1 verify 6 v10 1 1\nstart {at} other 2 verify 6 v10 1 1\n\
+             start {at} mail 1 verify 7 v1"
+        );
+        stream.write_all(text.as_bytes()).unwrap();
+        while journal.n_garbled() == 0 {
+            std::thread::yield_now();
+        }
+        journal.report((1, 1), Position { floor: 6, end: 8, lag: 2 });
+        drop(stream);
+        journal.crashed(2, false);
+        assert_eq!(journal.address(2), Address { incarnation: 1, port: None });
+        writing.end().unwrap();
+
+        let history = jsonl::load(BufReader::new(File::open(&path).unwrap())).unwrap();
+        let seen: Vec<_> = history.lines.into_iter().map(|line| line.seen).collect();
+        assert_eq!(seen.len(), 5, "{seen:?}");
+        assert_eq!(seen[0], HistoryEvent::Up { node: 2 });
+        assert!(matches!(seen[1], HistoryEvent::Started { offset: 5, event: 9, attempt: 1, .. }));
+        assert!(matches!(
+            seen[2],
+            HistoryEvent::Ended { offset: 5, outcome: HandlerOutcome::Done, .. }
+        ));
+        assert_eq!(seen[4], HistoryEvent::Down { node: 2, in_flight: 1 });
+    }
+
+    /// A handler whose process was stopped right before it wrote its line counts from then on. The
+    /// next one of the same worker had to ask again whether it may start.
+    #[test]
+    fn one_late_start_of_a_worker_was_decided_before_the_pause() {
+        let (since_us, until_us) = (1_000_000, 2_500_000);
+        let pause = Some(Pause { since_us, until_us, workers: BTreeSet::new() });
+        let mut node = NodeJournal { pause, ..NodeJournal::default() };
+        assert_eq!(node.decided_at(1, 900_000), 900_000);
+        assert_eq!(node.decided_at(1, 2_500_100), since_us);
+        assert_eq!(node.decided_at(1, 2_500_200), 2_500_200);
+        assert_eq!(node.decided_at(2, 2_600_000), 2_600_000, "it was idle");
+    }
+}

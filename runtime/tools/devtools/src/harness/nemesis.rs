@@ -1,0 +1,446 @@
+//! Injects the scheduled faults into the nodes and instances, and restarts them after each.
+
+mod changes;
+mod dependency;
+mod instances;
+mod partitions;
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, io};
+
+use thiserror::Error;
+use tidings::api::StatusInfo;
+use tidings_admin::handler_journal::now_us;
+use tidings_checker::history::{HistoryEvent, Installed};
+use tidings_client::Connection;
+use tidings_launcher::process::{NodeCommand, NodeProcess};
+use tidings_launcher::readiness::{GROUPS_CHECK, failed_check};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::harness::journal::Journal;
+use crate::harness::network::{Network, Proxies};
+use crate::harness::publish::Acks;
+use crate::harness::recorder::Recorder;
+use crate::harness::schedule::{Fault, ScheduledFault, Victim};
+
+pub use instances::ServiceSetup;
+
+/// How long a node may take to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a kill waits for the acknowledgement that it should follow.
+const ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the first acknowledgement after a kill.
+const FIRST_ACK_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to look for a leader to kill.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The processes under test.
+#[derive(Debug, Default)]
+pub struct System {
+    /// The nodes, followed by the instances. The history numbers them from 1, because the id of an
+    /// instance changes with each start and is reused.
+    pub processes: Vec<NodeSetup>,
+    /// How many of the processes are nodes.
+    pub n_nodes: u16,
+    /// How many nodes start together. The other nodes join later.
+    pub n_first: u16,
+    pub services: Vec<ServiceSetup>,
+    /// Empty unless the run disturbs links.
+    pub proxies: Proxies,
+}
+
+/// How a node or an instance under test is started and reached.
+#[derive(Debug)]
+pub struct NodeSetup {
+    /// Such as `n2` or `billing.3`.
+    pub name: String,
+    pub command: NodeCommand,
+    /// The command that a deploy puts in the place of `command`.
+    pub new_version: Option<NodeCommand>,
+    /// HTTP port.
+    pub port: u16,
+    /// The socket of its `log.handlers`.
+    pub journal: PathBuf,
+    /// The data directory. It does not exist for an instance that keeps no data.
+    pub data: PathBuf,
+}
+
+/// A node or an instance failed without an injected fault.
+#[derive(Debug, Error)]
+pub(super) enum NodeFailure {
+    /// The operating system refused a process, signal or thread.
+    #[error("cannot control the nodes: {0}")]
+    System(#[from] io::Error),
+    #[error("{name} exited unexpectedly: {status}")]
+    Ended { name: String, status: std::process::ExitStatus },
+    #[error("{0} did not become ready within {READY_TIMEOUT:?}")]
+    NotReady(String),
+    #[error("{name} is refused: {reason}")]
+    Refused { name: String, reason: String },
+    #[error("{0} was still running {TERMINATE_TIMEOUT:?} after SIGTERM")]
+    NotStopped(String),
+    #[error(
+        "{group} did not work again in all processes within {waited:?} after the outage of its database"
+    )]
+    NotResumed { group: &'static str, waited: Duration },
+}
+
+/// Controls the nodes and instances under test: starts, kills, pauses and restarts them.
+pub(super) struct Nemesis {
+    pub(super) journal: Journal,
+    pub(super) recorder: Recorder,
+    /// The nodes, followed by the instances. Number 1 is the first.
+    nodes: Vec<Node>,
+    n_nodes: u32,
+    /// How many nodes were ever started.
+    n_started: u32,
+    services: Vec<ServiceSetup>,
+    network: Network,
+    /// A killed node also loses its data: a broker has the events.
+    loses_data: bool,
+}
+
+/// A node or an instance.
+struct Node {
+    setup: NodeSetup,
+    process: Option<NodeProcess>,
+    /// The node has joined the cluster and was not replaced, or the instance is within the number
+    /// that its service is scaled to.
+    should_run: bool,
+}
+
+impl Nemesis {
+    /// Listens to the handlers of all processes and starts the proxies, but no process yet.
+    pub(super) fn new(
+        System { processes, n_nodes, n_first, services, proxies }: System,
+        journal: Journal,
+        recorder: Recorder,
+        loses_data: bool,
+    ) -> io::Result<Self> {
+        let (n_nodes, n_started, mut nodes) = (n_nodes.into(), n_first.into(), Vec::new());
+        for (node, setup) in (1..).zip(processes) {
+            journal.listen(node, &setup.journal)?;
+            nodes.push(Node { setup, process: None, should_run: node <= n_started });
+        }
+        let network = Network::start(proxies)?;
+        Ok(Self { journal, recorder, nodes, n_nodes, n_started, services, network, loses_data })
+    }
+
+    /// The members of the cluster.
+    pub(super) fn members(&self) -> Vec<u32> {
+        self.running().into_iter().filter(|node| *node <= self.n_nodes).collect()
+    }
+
+    fn instances(&self) -> Vec<u32> {
+        self.running().into_iter().filter(|node| self.n_nodes < *node).collect()
+    }
+
+    /// The nodes and instances that run between faults.
+    fn running(&self) -> Vec<u32> {
+        let running = (1..).zip(&self.nodes).filter(|(_, it)| it.should_run);
+        running.map(|(node, _)| node).collect()
+    }
+
+    /// Starts all processes that should run and do not, and waits until they are ready.
+    pub(super) async fn start_all(&mut self) -> Result<(), NodeFailure> {
+        let mut stopped = self.running();
+        stopped.retain(|node| self.node(*node).process.is_none());
+        for &node in &stopped {
+            self.spawn(node)?;
+        }
+        for node in stopped {
+            self.wait_until_ready(node).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_until_ready(&mut self, node: u32) -> Result<(), NodeFailure> {
+        let port = self.node(node).setup.port;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while Instant::now() < deadline {
+            let Some(check) = failed_check(port).await else {
+                self.journal.ready(node, port);
+                return Ok(());
+            };
+            if check.check == GROUPS_CHECK {
+                return Err(NodeFailure::Refused { name: self.name(node), reason: check.detail });
+            }
+            self.check_running()?;
+            sleep(READY_POLL_INTERVAL).await;
+        }
+        Err(NodeFailure::NotReady(self.name(node)))
+    }
+
+    /// Executes the schedule, relative to the start of the load, and reports each fault.
+    pub(super) async fn carry_out(
+        &mut self,
+        planned: &[ScheduledFault],
+        began: Instant,
+        acks: &mut watch::Receiver<Acks>,
+        tell: impl Fn(String),
+    ) -> Result<(), NodeFailure> {
+        for &ScheduledFault { at, fault, victim } in planned {
+            self.idle_until(began + at).await?;
+            let text = match self.find(victim).await {
+                Some(node) => self.inject(fault, node, acks).await?,
+                None => "no instance runs, so a fault is skipped".to_owned(),
+            };
+            tell(format!("{}  {text}", clock(began)));
+        }
+        Ok(())
+    }
+
+    /// Injects one fault, waits until it is over, and returns a description for the user.
+    async fn inject(
+        &mut self,
+        fault: Fault,
+        node: u32,
+        acks: &mut watch::Receiver<Acks>,
+    ) -> Result<String, NodeFailure> {
+        let name = self.name(node);
+        let (what, returned) = match fault {
+            Fault::Pause { lasts } => {
+                let since_us = self.pause(node, lasts).await?;
+                self.journal.resumed(node, since_us);
+                self.node(node).process.as_ref().map(NodeProcess::resume).transpose()?;
+                return Ok(format!("{name}  SIGSTOP for {} ms", lasts.as_millis()));
+            }
+            Fault::Partition { kind, lasts } => {
+                return Ok(format!("{name}  {}", self.partition(node, kind, lasts).await?));
+            }
+            Fault::Scale { choice } => return self.scale(choice).await,
+            Fault::Break { choice, lasts } => return self.break_process(choice, lasts).await,
+            Fault::Outage { lasts } => return self.outage(lasts).await,
+            Fault::Deploy => return self.deploy_next().await,
+            Fault::Restart { down } => ("SIGTERM", self.restart(node, down).await?),
+            Fault::Join => {
+                let (node, took) = self.join(None).await?;
+                return Ok(format!("n{node}  joins within {took:.0?}"));
+            }
+            Fault::Replace => {
+                let (new, took) = self.replace(node).await?;
+                return Ok(format!(
+                    "{name}  lost with its data, replaced by n{new} within {took:.0?}"
+                ));
+            }
+            Fault::Kill { down } => {
+                ("SIGKILL", self.kill_and_restart(&[node], down, "kill", acks).await?)
+            }
+            Fault::KillAll => {
+                let (all, down) = (self.running(), Duration::ZERO);
+                let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
+                return Ok(format!("{:<36}  {returned}", "SIGKILL to all processes"));
+            }
+            Fault::KillAllInstances { down } => {
+                let all = self.instances();
+                let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
+                return Ok(format!("{:<36}  {returned}", "SIGKILL to all instances"));
+            }
+            Fault::KillAfterAck { down } => {
+                acks.mark_unchanged();
+                let was_acked = timeout(ACK_TIMEOUT, acks.changed()).await.is_ok();
+                let what = if was_acked { "kill right after an acknowledgement" } else { "kill" };
+                let returned = self.kill_and_restart(&[node], down, what, acks).await?;
+                ("SIGKILL right after an ack", returned)
+            }
+            Fault::KillInStart { after } => {
+                self.kill(node, "kill")?;
+                self.spawn(node)?;
+                sleep(after).await;
+                let (what, down) = ("kill during the start", Duration::ZERO);
+                let returned = self.kill_and_restart(&[node], down, what, acks).await?;
+                ("SIGKILL twice, once at startup", returned)
+            }
+            Fault::KillInPause { lasts } => {
+                self.pause(node, lasts).await?;
+                let (what, down) = ("kill in a pause", Duration::ZERO);
+                ("SIGSTOP, then SIGKILL", self.kill_and_restart(&[node], down, what, acks).await?)
+            }
+        };
+        Ok(format!("{name}  {what:<32}  {returned}"))
+    }
+
+    /// The process that a fault is for. If there is no leader now, any node takes its place. `None`
+    /// if the fault is for an instance, and no instance runs.
+    async fn find(&mut self, victim: Victim) -> Option<u32> {
+        let (members, instances) = (self.members(), self.instances());
+        match victim {
+            Victim::Turn(number) => return nth(&self.running(), number),
+            Victim::Instance(number) => return nth(&instances, number),
+            Victim::Any(number) if u64::MAX / 2 < number && !instances.is_empty() => {
+                return nth(&instances, number);
+            }
+            Victim::Any(number) | Victim::Node(number) => return nth(&members, number),
+            Victim::Leader | Victim::Follower(_) if members.len() == 1 => return nth(&members, 0),
+            Victim::Leader | Victim::Follower(_) => {}
+        }
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            match self.leader().await {
+                Some(leader) => {
+                    let Victim::Follower(number) = victim else { return Some(leader) };
+                    let followers: Vec<_> =
+                        members.into_iter().filter(|node| *node != leader).collect();
+                    return nth(&followers, number);
+                }
+                None if deadline < Instant::now() => return nth(&members, 0),
+                None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn leader(&self) -> Option<u32> {
+        for node in self.members() {
+            let Some(port) = self.journal.address(node).port else { continue };
+            let status = Connection::local(port).get("/v1/status").await;
+            let status = status.and_then(|response| response.json::<StatusInfo>());
+            if status.is_ok_and(|status| status.role == "leader") {
+                return Some(node);
+            }
+        }
+        None
+    }
+
+    /// Sleeps, and fails if a node exits meanwhile.
+    pub(super) async fn idle_until(&mut self, until: Instant) -> Result<(), NodeFailure> {
+        while Instant::now() < until {
+            self.check_running()?;
+            sleep_until(until.min(Instant::now() + POLL_INTERVAL)).await;
+        }
+        Ok(())
+    }
+
+    /// Fails, and records it, if a node has exited by itself.
+    pub(super) fn check_running(&mut self) -> Result<(), NodeFailure> {
+        for (node, Node { process, setup, .. }) in (1..).zip(&mut self.nodes) {
+            let status = process.as_mut().map(NodeProcess::ended).transpose()?.flatten();
+            if let Some(status) = status {
+                *process = None;
+                self.journal.crashed(node, self.loses_data);
+                return Err(NodeFailure::Ended { name: setup.name.clone(), status });
+            }
+        }
+        Ok(())
+    }
+
+    /// Shuts all instances down, and then all nodes.
+    pub(super) async fn terminate(&mut self) -> Result<(), NodeFailure> {
+        for processes in [self.instances(), self.members()] {
+            for &node in &processes {
+                self.node(node).process.as_ref().map(NodeProcess::terminate).transpose()?;
+            }
+            for node in processes {
+                self.wait_for_exit(node).await?;
+                self.journal.end(node);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a process that got SIGTERM has exited without an error.
+    async fn wait_for_exit(&mut self, node: u32) -> Result<(), NodeFailure> {
+        let Some(mut process) = self.node(node).process.take() else { return Ok(()) };
+        match process.wait(TERMINATE_TIMEOUT).await? {
+            Some(status) if status.success() => Ok(()),
+            Some(status) => Err(NodeFailure::Ended { name: self.name(node), status }),
+            None => Err(NodeFailure::NotStopped(self.name(node))),
+        }
+    }
+
+    fn node(&mut self, node: u32) -> &mut Node {
+        self.nodes.get_mut(node as usize - 1).expect("each process was planned")
+    }
+
+    fn name(&mut self, node: u32) -> String {
+        self.node(node).setup.name.clone()
+    }
+
+    /// The calling thread must outlive the node, because Linux kills the node with it.
+    fn spawn(&mut self, node: u32) -> Result<(), NodeFailure> {
+        let mut command = self.node(node).setup.command.command()?;
+        // In its own process group, so that Ctrl-C does not reach it directly.
+        command.process_group(0);
+        self.journal.started(node);
+        self.node(node).process = Some(NodeProcess::start(command)?);
+        Ok(())
+    }
+
+    fn kill(&mut self, node: u32, what: &str) -> Result<(), NodeFailure> {
+        // Recorded first, so that the history has the time of the signal and not of the exit.
+        self.fault(node, what);
+        if let Some(mut process) = self.node(node).process.take() {
+            process.kill()?;
+            // The node has no data directory if it was killed during its first start.
+            if self.loses_data && self.node(node).setup.data.exists() {
+                fs::remove_dir_all(&self.node(node).setup.data)?;
+            }
+        }
+        self.journal.crashed(node, self.loses_data);
+        Ok(())
+    }
+
+    /// Kills nodes and restarts them after a while, and reports when they were ready and when the
+    /// first publish after the kill was acknowledged.
+    async fn kill_and_restart(
+        &mut self,
+        nodes: &[u32],
+        down: Duration,
+        what: &str,
+        acks: &watch::Receiver<Acks>,
+    ) -> Result<String, NodeFailure> {
+        let (began, killed_us) = (Instant::now(), now_us());
+        for &node in nodes {
+            self.kill(node, what)?;
+        }
+        let mut acks = acks.clone();
+        let first_ack = async {
+            let first = acks.wait_for(|acks| killed_us < acks.newest_us);
+            let was_acked = timeout(FIRST_ACK_TIMEOUT, first).await.is_ok_and(|it| it.is_ok());
+            was_acked.then(|| began.elapsed())
+        };
+        let restart = async {
+            self.idle_until(began + down).await?;
+            self.start_all().await?;
+            Ok::<_, NodeFailure>(began.elapsed())
+        };
+        let (acked, ready) = tokio::join!(first_ack, restart);
+        let acked =
+            acked.map_or_else(String::new, |time| format!(", acknowledges after {time:.0?}"));
+        Ok(format!("ready again after {:.0?}{acked}", ready?))
+    }
+
+    /// Stops a process with a signal, and returns when that was.
+    async fn pause(&mut self, node: u32, lasts: Duration) -> Result<u64, NodeFailure> {
+        let since_us = now_us();
+        self.node(node).process.as_ref().map(NodeProcess::pause).transpose()?;
+        self.fault(node, "pause");
+        sleep(lasts).await;
+        Ok(since_us)
+    }
+
+    fn fault(&self, node: u32, what: &str) {
+        let of = if node <= self.n_nodes { "" } else { " (instance)" };
+        self.record_fault(Some(node), format!("{what}{of}"));
+    }
+
+    fn record_fault(&self, node: Option<u32>, what: String) {
+        self.recorder.record(HistoryEvent::Fault { what, node, installed: Installed::Yes });
+    }
+}
+
+/// The process that a number chooses.
+fn nth(processes: &[u32], number: u64) -> Option<u32> {
+    processes.get(number.checked_rem(processes.len() as u64)? as usize).copied()
+}
+
+/// Formats the time since the start of the load, as in `00:15`.
+fn clock(began: Instant) -> String {
+    let seconds = began.elapsed().as_secs();
+    format!("{:02}:{:02}", seconds / 60, seconds % 60)
+}

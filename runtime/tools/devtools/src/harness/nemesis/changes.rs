@@ -1,0 +1,80 @@
+//! Changes that an operator makes while the cluster works: restarts, new nodes and replacements.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::json;
+use tidings_checker::history::HistoryEvent;
+use tidings_client::{Connection, JSON};
+use tokio::time::{Instant, sleep};
+
+use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
+
+impl Nemesis {
+    /// Stops a process as for an update, and starts it again. Reports how long that took.
+    pub(super) async fn restart(
+        &mut self,
+        node: u32,
+        down: Duration,
+    ) -> Result<String, NodeFailure> {
+        let began = Instant::now();
+        self.fault(node, "restart");
+        self.stop(node).await?;
+        let stopped = began.elapsed();
+        self.idle_until(Instant::now() + down).await?;
+        self.start_all().await?;
+        Ok(format!("stopped after {stopped:.0?}, ready again after {:.0?}", began.elapsed()))
+    }
+
+    /// Stops a process gracefully, if it runs.
+    pub(super) async fn stop(&mut self, node: u32) -> Result<(), NodeFailure> {
+        let Some(process) = &self.node(node).process else { return Ok(()) };
+        process.terminate()?;
+        let exited = self.wait_for_exit(node).await;
+        self.journal.stopped(node);
+        exited
+    }
+
+    /// Starts the next node, which joins the cluster or takes over the vote of another node.
+    /// Returns it once it is a member.
+    pub(super) async fn join(
+        &mut self,
+        replaced: Option<u32>,
+    ) -> Result<(u32, Duration), NodeFailure> {
+        let began = Instant::now();
+        self.n_started += 1;
+        let node = self.n_started;
+        self.node(node).should_run = true;
+        self.fault(node, "join");
+        self.start_all().await?;
+        let body = replaced.map(|replaced| {
+            json!({ "nodes": [format!("n{replaced}")], "successor": format!("n{node}") })
+                .to_string()
+        });
+        while began.elapsed() < READY_TIMEOUT {
+            self.check_running()?;
+            let port = self.journal.address(node).port.unwrap_or_default();
+            let mut client = Connection::local(port);
+            let Some(body) = &body else { return Ok((node, began.elapsed())) };
+            let response = client.post("/v1/nodes/remove", JSON, body.clone()).await;
+            // A reply can be lost although the change was made.
+            let is_done = |text: &str| text.contains("is not a member");
+            if response
+                .is_ok_and(|it| it.status == 200 || is_done(&String::from_utf8_lossy(&it.body)))
+            {
+                return Ok((node, began.elapsed()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Err(NodeFailure::NotReady(self.name(node)))
+    }
+
+    /// A node is lost with its data, and a new node replaces it.
+    pub(super) async fn replace(&mut self, node: u32) -> Result<(u32, Duration), NodeFailure> {
+        self.kill(node, "loss of the disk")?;
+        self.node(node).should_run = false;
+        fs::remove_dir_all(&self.node(node).setup.data)?;
+        self.recorder.record(HistoryEvent::DiskLost { node });
+        self.join(Some(node)).await
+    }
+}

@@ -1,0 +1,407 @@
+//! One run: nodes, load, faults, drain, and a final read of everything that the nodes have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use serde_json::Value;
+use tidings::api::GroupInfo;
+use tidings_checker::history::{HistoryEvent, RunInfo};
+use tidings_checker::program::{Allowance, ProgramSummary};
+use tidings_client::{Connection, JSON};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, sleep};
+
+use crate::harness::NoAnswer;
+use crate::harness::breaker::close_when_stalled;
+use crate::harness::broker;
+use crate::harness::inspect::Inspector;
+use crate::harness::journal::Journal;
+use crate::harness::load::Load;
+use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, System};
+use crate::harness::publish::{self, Acks};
+use crate::harness::recorder::Recorder;
+use crate::harness::schedule::ScheduledFault;
+use crate::harness::services::DEPENDENT_GROUP;
+use crate::harness::workload::Workload;
+
+/// Shortest time that the drain waits for progress; longer runs get their own duration.
+const DRAIN_WAIT_MIN: Duration = Duration::from_secs(60);
+/// How long the load continues after the last fault.
+const HEALED_MIN: Duration = Duration::from_millis(300);
+const SHOW_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a healthy node is asked before a missing response counts.
+const TRIES: u32 = 5;
+const TRY_AGAIN: Duration = Duration::from_millis(200);
+const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most panics that are recorded.
+const PANICS_MAX: usize = 20;
+
+/// Load, schedule and files of a run.
+pub struct RunPlan {
+    pub workload: Workload,
+    pub planned: Vec<ScheduledFault>,
+    pub system: System,
+    /// Attempts before an event becomes a dead letter; 0 if the services decide.
+    pub attempts_max: u32,
+    /// Set if the services belong to a user: the allowances that the publish file gives their
+    /// groups.
+    pub allowed: Option<BTreeMap<String, Allowance>>,
+    /// The programs of the project that are not started, each with the reason.
+    pub programs_left_out: BTreeMap<String, String>,
+    /// The flags that ask for faults, and have got none.
+    pub flags_without_effect: Vec<String>,
+    pub history: PathBuf,
+    /// Set if a broker stores the topics: a process that copies the dead letters back from there.
+    pub dead_letters: Option<NodeSetup>,
+}
+
+/// Shows the progress to the user.
+#[derive(Clone, Copy)]
+pub struct Screen<'a> {
+    pub say: &'a dyn Fn(&str),
+    /// Starts a progress bar with this number of steps and this unit.
+    pub bar: &'a dyn Fn(u64, &str) -> ProgressBar,
+}
+
+/// Why a run is inconclusive.
+pub type InconclusiveReasons = Vec<String>;
+
+/// Executes a run and writes its history. If `end` resolves first, the run is inconclusive.
+///
+/// # Errors
+/// If the history cannot be written.
+pub async fn run(
+    plan: RunPlan,
+    screen: Screen<'_>,
+    end: impl Future<Output = ()>,
+) -> io::Result<InconclusiveReasons> {
+    let history = plan.history.clone();
+    let work = async |recorder, doubts: &mut _| all(plan, recorder, screen, doubts).await;
+    recorded(&history, work, end).await
+}
+
+/// Writes the history of `work`, which is cancelled if `end` resolves first.
+pub(super) async fn recorded(
+    history: &Path,
+    work: impl AsyncFnOnce(Recorder, &mut InconclusiveReasons),
+    end: impl Future<Output = ()>,
+) -> io::Result<InconclusiveReasons> {
+    let (recorder, writing) = Recorder::begin(history)?;
+    let mut doubts = InconclusiveReasons::new();
+    tokio::select! {
+        // Dropping the run also stops the nodes.
+        () = end => doubts.push("the run was ended by a signal".to_owned()),
+        () = work(recorder.clone(), &mut doubts) => {}
+    }
+    if doubts.is_empty() {
+        recorder.record(HistoryEvent::End);
+    }
+    writing.end()?;
+    Ok(doubts)
+}
+
+/// The first line of the history, with the minimum that must be observed.
+pub(super) fn expected(plan: &RunPlan) -> RunInfo {
+    let RunPlan { workload, planned, system, attempts_max, .. } = plan;
+    RunInfo {
+        seed: workload.seed,
+        n_voters: u32::from(system.n_first),
+        groups: Vec::new(),
+        attempts_max: *attempts_max,
+        // A worker that panics loses only the event that it was handling.
+        worker_in_flight_max: 0,
+        acknowledged_min: (workload.n_events() / 10).max(1),
+        faults_min: (planned.len() as u64).div_ceil(2),
+        shows_removals_by_epoch: true,
+        has_broker: plan.dead_letters.is_some(),
+        // Only users' services.
+        has_batches: *attempts_max == 0,
+        first_instance: system.services.first().map(|service| service.processes.start),
+        dependent_group: None,
+        programs_left_out: plan.programs_left_out.clone(),
+        flags_without_effect: plan.flags_without_effect.clone(),
+    }
+}
+
+async fn all(
+    plan: RunPlan,
+    recorder: Recorder,
+    screen: Screen<'_>,
+    doubts: &mut InconclusiveReasons,
+) {
+    let info = expected(&plan);
+    let RunPlan { workload, planned, system, dead_letters, allowed, .. } = plan;
+    let workload = Arc::new(workload);
+    let logs: Vec<_> = system.processes.iter().map(|node| node.command.log.clone()).collect();
+    let nodes = 1..=u32::from(system.n_nodes);
+    let journal =
+        Journal::new(system.n_nodes.into(), logs.len(), Arc::clone(&workload), recorder.clone());
+    let inspectors = || {
+        let new =
+            |node| Inspector::new(node, Arc::clone(&workload), journal.clone(), recorder.clone());
+        nodes.clone().map(new)
+    };
+    let mut nemesis =
+        match Nemesis::new(system, journal.clone(), recorder.clone(), dead_letters.is_some()) {
+            Ok(nemesis) => nemesis,
+            Err(error) => return doubts.push(NodeFailure::from(error).to_string()),
+        };
+    let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
+    let mut first = inspectors().next().expect("there is a node");
+    let groups = match begin(&mut nemesis, &mut first).await {
+        Ok(groups) => groups,
+        // The first start fails for reasons such as a full disk or a bad directory.
+        Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
+    };
+    if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
+        recorder.record_first(HistoryEvent::Run(RunInfo {
+            acknowledged_min: 0,
+            faults_min: 0,
+            ..info
+        }));
+        return recorder.record(HistoryEvent::Program(summary));
+    }
+    let dependent_group = journal.names().group(DEPENDENT_GROUP);
+    recorder.record_first(HistoryEvent::Run(RunInfo { groups, dependent_group, ..info }));
+    let mut watches = JoinSet::new();
+    if dead_letters.is_none() {
+        inspectors().for_each(|inspector| drop(watches.spawn(inspector.watch())));
+    }
+    let (names, has_batches) = (journal.names(), dead_letters.is_none());
+    let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
+    let failure = under_load(load, &workload, &planned, &mut nemesis, screen).await.err();
+    if let Some(error) = &failure {
+        recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+        recorder.record(HistoryEvent::Healed);
+    }
+    // The logs of the nodes can only be read while the nodes run.
+    let is_back = failure.is_none() || nemesis.restore_services().await.is_ok();
+    watches.shutdown().await;
+    if is_back {
+        let members = nemesis.members();
+        let inspectors = inspectors().filter(|inspector| members.contains(&inspector.node));
+        let timeout = workload.wall.max(DRAIN_WAIT_MIN);
+        match dead_letters {
+            Some(setup) => read_broker(setup, &nemesis, timeout, screen, doubts).await,
+            None => read_everything(inspectors.collect(), &journal, timeout, screen, doubts).await,
+        }
+        summary().into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
+        if let Err(error) = nemesis.terminate().await {
+            recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+        }
+    } else {
+        doubts.push("a process did not come back, so its events could not be read".to_owned());
+    }
+    (1..).zip(&logs).for_each(|(node, log)| tell_panics(node, log, &recorder));
+    if let n @ 1.. = journal.n_garbled() {
+        doubts.push(format!("{n} lines of the journals cannot be read"));
+    }
+}
+
+/// Starts the nodes, creates the topics, starts the instances, and returns the groups that read the
+/// topics, each with its topics. Only then is the first line of the history known.
+pub(super) async fn begin(
+    nemesis: &mut Nemesis,
+    inspector: &mut Inspector,
+) -> Result<Vec<(u32, Vec<u32>)>, NoAnswer> {
+    nemesis.start_all().await?;
+    let names = nemesis.journal.names();
+    let mut client = Connection::local(nemesis.journal.address(1).port.unwrap_or_default());
+    for topic in &names.topics {
+        let body = format!(r#"{{"name":"{topic}"}}"#);
+        client.post("/v1/topics", JSON, body).await?.json::<Value>()?;
+    }
+    nemesis.start_services().await?;
+    let topics = |group: &GroupInfo| -> Vec<u32> {
+        let topics = group.subscriptions.iter();
+        topics.filter_map(|subscription| names.topic(&subscription.topic)).collect()
+    };
+    let mut groups = inspector.groups().await?;
+    groups.retain(|group| !group.subscriptions.is_empty());
+    // A program names its handlers before it starts, but another thread reads its journal.
+    let deadline = Instant::now() + AGREE_TIMEOUT;
+    while !groups.iter().all(|it| nemesis.journal.summary().groups.contains_key(&it.service)) {
+        if deadline < Instant::now() {
+            return Err("the program does not name its handlers; build it with this version".into());
+        }
+        sleep(TRY_AGAIN).await;
+    }
+    let services = nemesis.journal.summary().groups;
+    let replays = |group: &GroupInfo| services.get(&group.service).is_some_and(|it| it.replays);
+    groups.retain(|group| !topics(group).is_empty() && !replays(group));
+    nemesis.journal.set_groups(groups.iter().map(|group| group.name.clone()).collect());
+    Ok((1..).zip(groups.iter().map(topics)).collect())
+}
+
+/// Injects the faults until the end of a load that has just started.
+pub(super) async fn under_load(
+    (load, mut acks): (Load, watch::Receiver<Acks>),
+    workload: &Workload,
+    planned: &[ScheduledFault],
+    nemesis: &mut Nemesis,
+    screen: Screen<'_>,
+) -> Result<(), NodeFailure> {
+    let n_acknowledged = acks.clone();
+    let bar = (screen.bar)(workload.n_events(), "events acknowledged");
+    let tell = |line: String| bar.suspend(|| (screen.say)(&line));
+    let work = async {
+        nemesis.carry_out(planned, load.began(), &mut acks, tell).await?;
+        nemesis.restore_services().await?;
+        nemesis.recorder.record(HistoryEvent::Healed);
+        // A delayed schedule leaves overdue events, which show that publishing works again.
+        let end = (load.began() + workload.wall).max(Instant::now() + HEALED_MIN);
+        nemesis.idle_until(end).await
+    };
+    let done = with_bar(&bar, || n_acknowledged.borrow().n_events, work).await;
+    load.stop().await;
+    bar.finish_and_clear();
+    done
+}
+
+async fn with_bar<T>(bar: &ProgressBar, n: impl Fn() -> u64, work: impl Future<Output = T>) -> T {
+    let mut show = interval(SHOW_INTERVAL);
+    tokio::pin!(work);
+    loop {
+        tokio::select! {
+            done = &mut work => return done,
+            _ = show.tick() => bar.set_position(n()),
+        }
+    }
+}
+
+/// Waits for the groups to finish, then reads their dead letters from the broker.
+async fn read_broker(
+    setup: NodeSetup,
+    Nemesis { journal, recorder, .. }: &Nemesis,
+    timeout: Duration,
+    screen: Screen<'_>,
+    doubts: &mut InconclusiveReasons,
+) {
+    (screen.say)("waiting until all events are handled");
+    tokio::select! {
+        () = broker::wait_until_quiet(journal, timeout) => {}
+        never = close_when_stalled(journal) => match never {},
+    }
+    let read = broker::read_dead_letters(setup, journal, recorder).await;
+    doubt(doubts, "dead letters cannot be read", read);
+}
+
+/// Waits for the groups to finish, then reads everything from every node.
+async fn read_everything(
+    mut inspectors: Vec<Inspector>,
+    journal: &Journal,
+    mut timeout: Duration,
+    screen: Screen<'_>,
+    doubts: &mut InconclusiveReasons,
+) {
+    let inspectors = inspectors.as_mut_slice();
+    let bar = (screen.bar)(1, "events settled before the end");
+    let show = |n_unsettled: u64| {
+        bar.set_length(bar.length().unwrap_or_default().max(n_unsettled));
+        bar.set_position(bar.length().unwrap_or_default() - n_unsettled);
+    };
+    for inspector in &mut *inspectors {
+        for attempt in 1..=TRIES {
+            let drained = tokio::select! {
+                drained = inspector.drain(timeout, show) => drained,
+                never = close_when_stalled(journal) => match never {},
+            };
+            match drained {
+                Ok(stuck) => {
+                    if !stuck.is_empty() {
+                        // The other nodes have had their time too.
+                        timeout = Duration::ZERO;
+                    }
+                    stuck.into_iter().for_each(|group| note_stuck(journal, group));
+                    break;
+                }
+                Err(error) if attempt == TRIES => doubt(doubts, "lag cannot be asked", Err(error)),
+                Err(_) => sleep(TRY_AGAIN).await,
+            }
+        }
+    }
+    bar.finish_and_clear();
+    doubt(doubts, "status cannot be read", agree(inspectors).await);
+    doubt(doubts, "membership is not as it should be", has_settled(inspectors).await);
+    for inspector in &mut *inspectors {
+        doubt(doubts, "topic cannot be read through", inspector.read().await);
+    }
+    if let Some(first) = inspectors.first_mut() {
+        doubt(doubts, "dead letters cannot be listed", first.dead_letters().await);
+    }
+}
+
+fn note_stuck(journal: &Journal, group: GroupInfo) {
+    let GroupInfo { name, lag, state, reason, last_error, .. } = group;
+    let words: Vec<_> = [Some(state), reason, last_error].into_iter().flatten().collect();
+    journal.update_group(&name, |summary| {
+        (summary.n_unsettled, summary.last_state) = (lag, Some(words.join("; ")));
+    });
+}
+
+/// Waits until all nodes have applied the same entries, or for [`AGREE_TIMEOUT`]: a follower learns
+/// a little later which entries are committed.
+async fn agree(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
+    let deadline = Instant::now() + AGREE_TIMEOUT;
+    loop {
+        let mut applied = BTreeSet::new();
+        for inspector in &mut *inspectors {
+            applied.insert(inspector.status().await?);
+        }
+        if applied.len() == 1 || deadline < Instant::now() {
+            return Ok(());
+        }
+        sleep(TRY_AGAIN).await;
+    }
+}
+
+/// All nodes must vote, and no other nodes: a membership change that never ended would show here.
+async fn has_settled(inspectors: &mut [Inspector]) -> Result<(), NoAnswer> {
+    let wanted: BTreeSet<_> = inspectors.iter().map(|it| format!("n{}", it.node)).collect();
+    let deadline = Instant::now() + AGREE_TIMEOUT;
+    let Some(first) = inspectors.first_mut() else { return Ok(()) };
+    loop {
+        let voters = first.voters().await?;
+        if voters == wanted {
+            return Ok(());
+        }
+        if deadline < Instant::now() {
+            return Err(format!("{voters:?} vote, and {wanted:?} run").into());
+        }
+        sleep(TRY_AGAIN).await;
+    }
+}
+
+/// The last error in the logs of the nodes.
+pub(super) fn last_line(logs: &[PathBuf]) -> String {
+    let texts = logs.iter().map(|log| std::fs::read(log).unwrap_or_default());
+    let mut errors = texts.filter_map(|text| {
+        let text = String::from_utf8_lossy(&text).into_owned();
+        let error = text
+            .lines()
+            .rfind(|line| line.to_lowercase().starts_with("error") || line.contains("ERROR"));
+        error.map(str::to_owned)
+    });
+    errors.next_back().unwrap_or_else(|| "the logs say nothing".to_owned())
+}
+
+/// Panics in a node's log. The panics of the test services never get there.
+pub(super) fn tell_panics(node: u32, log: &Path, recorder: &Recorder) {
+    let text = std::fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let panics = text.lines().filter(|line| line.contains("panicked at"));
+    for line in panics.take(PANICS_MAX) {
+        recorder.record(HistoryEvent::Panicked { node, message: line.to_owned() });
+    }
+}
+
+fn doubt(doubts: &mut InconclusiveReasons, what: &str, result: Result<(), NoAnswer>) {
+    if let Err(error) = result {
+        doubts.push(format!("{what}: {error}"));
+    }
+}

@@ -1,0 +1,150 @@
+//! The verdict and the report of `tidings verify --workload bank`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use tidings_checker::history::{HistoryEvent, Line, RunInfo};
+use tidings_command::error::CliError;
+use tidings_command::output::{count, count_noun};
+
+use crate::harness::bank::audit::{Audit, audit};
+use crate::harness::bank::books::Books;
+use crate::verify::report::{VerifyResult, faults, last_lines, left_out};
+use crate::verify::setup::file_failed;
+
+/// Report of a run. Scripts rely on the names: fields are added and never renamed.
+#[derive(Debug, Serialize)]
+pub(super) struct BankReport {
+    pub(super) verdict: VerifyResult,
+    seed: u64,
+    /// Tries of a publish without a definite response. Each was repeated with the same id.
+    unknown: u64,
+    /// Number of faults by kind: kills, pauses and so on.
+    faults: BTreeMap<String, u64>,
+    /// The cluster under test, and then the restored cluster.
+    audits: Vec<Audit>,
+    violations: Vec<String>,
+    /// Why the run is inconclusive.
+    inconclusive: Vec<String>,
+    /// The faults that were asked for, and that the run does not have.
+    left_out: Vec<String>,
+    history: String,
+    /// Command that repeats the run; absent if a history was checked again.
+    pub(super) repeat_command: Option<String>,
+}
+
+/// Writes the books of a run beside its history.
+pub(super) fn save(history: &Path, books: &[Books]) -> Result<(), CliError> {
+    let (path, json) = (books_path(history), serde_json::to_vec(books).expect("it is plain data"));
+    fs::write(&path, json).map_err(|error| file_failed(&path, &error))
+}
+
+/// Reads the books beside a history.
+pub(super) fn load(history: &Path) -> Result<Vec<Books>, CliError> {
+    let path = books_path(history);
+    let json = fs::read(&path).map_err(|error| file_failed(&path, &error))?;
+    serde_json::from_slice(&json).map_err(|error| file_failed(&path, &error))
+}
+
+fn books_path(history: &Path) -> PathBuf {
+    history.with_extension("books.json")
+}
+
+impl BankReport {
+    /// `doubts` are the reasons for an inconclusive run that are not in its files.
+    pub(super) fn new(
+        (history, lines): (&Path, &[Line]),
+        books: &[Books],
+        mut doubts: Vec<String>,
+    ) -> Self {
+        let audits: Vec<_> = books.iter().map(audit).collect();
+        let mut violations: Vec<_> = audits.iter().flat_map(Audit::violations).collect();
+        let (mut run, mut unknown) = (&RunInfo::default(), 0);
+        for line in lines {
+            match &line.seen {
+                HistoryEvent::Run(info) => run = info,
+                HistoryEvent::Unknown { .. } => unknown += 1,
+                HistoryEvent::Panicked { message, .. } => {
+                    violations.push(format!("no process fails by itself: {message}"));
+                }
+                _ => {}
+            }
+        }
+        if doubts.is_empty() {
+            doubts.extend(too_little(run, lines, audits.first()));
+        }
+        Self {
+            verdict: match (violations.is_empty(), doubts.is_empty()) {
+                (false, _) => VerifyResult::Fail,
+                (true, false) => VerifyResult::Inconclusive,
+                (true, true) => VerifyResult::Pass,
+            },
+            seed: run.seed,
+            unknown,
+            faults: faults(lines),
+            audits,
+            violations,
+            inconclusive: doubts,
+            left_out: left_out(run).collect(),
+            history: history.display().to_string(),
+            repeat_command: None,
+        }
+    }
+
+    /// Why the run did not pass.
+    pub(super) fn why(&self) -> String {
+        self.violations.first().or(self.inconclusive.first()).cloned().unwrap_or_default()
+    }
+
+    /// The report for people.
+    pub(super) fn text(&self) -> String {
+        let kinds: Vec<_> = self.faults.iter().map(|(what, n)| format!("{what} {n}")).collect();
+        let mut text = row("faults", self.faults.values().sum(), &kinds.join(", "));
+        text += &row("unknown", self.unknown, "no definite response; repeated with the same id");
+        for audit in &self.audits {
+            let (nodes, total) = (count_noun(audit.nodes, "node"), audit.total_cents);
+            text += &format!("{}\n", audit.cluster);
+            text +=
+                &row("  accounts", audit.accounts, &format!("on {nodes}, {total} cents in all"));
+            text += &row("  acknowledged", audit.acknowledged, "");
+            text += &row("  replayed", audit.events, "events, with credits and refunds");
+            text += &row("  debits", audit.debits, "");
+            text += &row("  declined", audit.declined, "too little money, or no hold to capture");
+            text += &row("  holds captured", audit.holds_captured, "their timers were cancelled");
+            text += &row("  holds expired", audit.holds_expired, "");
+        }
+        let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
+        text + &last_lines(
+            (self.verdict, &[]),
+            reasons,
+            &self.history,
+            self.repeat_command.as_deref(),
+        )
+    }
+}
+
+fn row(name: &str, number: u64, remark: &str) -> String {
+    format!("{name:<16}{:>11}   {remark}", count(number)).trim_end().to_owned() + "\n"
+}
+
+/// Why the run has observed too little to prove something.
+fn too_little(run: &RunInfo, lines: &[Line], audit: Option<&Audit>) -> Option<String> {
+    let has_ended = lines.iter().any(|line| line.seen == HistoryEvent::End);
+    let Some(audit) = audit.filter(|_| has_ended) else {
+        return Some("the run was cut short".to_owned());
+    };
+    let after_load = |line: &&Line| !matches!(line.seen, HistoryEvent::Published { .. });
+    let under_load = lines.iter().rev().skip_while(after_load);
+    let n_faults =
+        under_load.filter(|line| matches!(line.seen, HistoryEvent::Fault { .. })).count();
+    let needed = [
+        ("publishes were acknowledged", audit.acknowledged, run.acknowledged_min),
+        ("faults came before the last acknowledgement", n_faults as u64, run.faults_min),
+        ("holds were captured", audit.holds_captured, 1),
+        ("holds have expired", audit.holds_expired, 1),
+    ];
+    let (what, n_seen, n_min) = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min)?;
+    Some(format!("{n_seen} {what}, and the minimum is {n_min}"))
+}

@@ -1,0 +1,73 @@
+//! The file that describes the events that are published to the user's services.
+//!
+//! ```toml
+//! [[publish]]
+//! topic = "users"
+//! type = "user.signed_up.v1"
+//! rate = 100      # events per second
+//! keys = 50       # different keys
+//! key = "{uuid}"
+//! data = '{"user_id":"{uuid}","email":"user-{n}@example.org"}'
+//!
+//! [group.welcome]   # optional
+//! dead_letters = 10 # at most so many; by default none
+//! idle = true       # none of its handlers has to run
+//! ```
+//!
+//! `{n}` is the number of the event, `{key}` the number of its key, and `{uuid}` a UUID for each
+//! key.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tidings_checker::program::Allowance;
+use tidings_command::error::CliError;
+
+use crate::harness::workload::Stream;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PublishFile {
+    pub(super) publish: Vec<Stream>,
+    #[serde(default)]
+    pub(super) group: BTreeMap<String, Allowance>,
+}
+
+pub(super) fn read(path: &Path) -> Result<PublishFile, CliError> {
+    let failed = |reason: String| CliError::File { path: path.to_owned(), reason };
+    let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
+    let mut file: PublishFile = toml::from_str(&text).map_err(|error| failed(error.to_string()))?;
+    if file.publish.iter().all(|stream| stream.rate == 0) {
+        return Err(failed("it needs a [[publish]] with a rate".to_owned()));
+    }
+    for stream in &mut file.publish {
+        serde_json::from_str::<IgnoredAny>(&stream.sample_data())
+            .map_err(|error| failed(format!("`data` of {} is not JSON: {error}", stream.kind)))?;
+        // Each event of a batch is one line.
+        stream.data = stream.data.trim().replace(['\r', '\n'], " ");
+    }
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn publishers_are_read_from_a_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "[[publish]]\ntopic = \"users\"\ntype = \"user.signed_up.v1\"\ndata = \"{}\"";
+        fs::write(file.path(), text).unwrap();
+        let streams = read(file.path()).unwrap().publish;
+        assert_eq!((streams.len(), streams[0].rate, streams[0].key.as_str()), (1, 100, "{key}"));
+        let (not_json, misspelled) =
+            (text.replace("{}", "{"), format!("{text}\n[group.a]\nidel = true"));
+        for bad in ["publish = []", &not_json, &misspelled] {
+            fs::write(file.path(), bad).unwrap();
+            assert!(read(file.path()).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The processes of a run: its nodes, the instances of its services, and the proxies between them.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use tidings_command::error::CliError;
+use tidings_config::nodes::show_nodes;
+use tidings_launcher::ports;
+use tidings_launcher::project::{Placement, ProjectService};
+use tidings_launcher::temporary::TemporaryNode;
+
+use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
+use crate::verify::setup::{Dir, file_failed};
+
+/// A service that a run starts as instances.
+pub(super) struct Deployment {
+    pub(super) service: ProjectService,
+    /// The most instances that run at one time.
+    pub(super) n_instances_max: u16,
+    /// The program that replaces the program of the service during the run.
+    pub(super) new_program: Option<PathBuf>,
+}
+
+/// Builds a [`System`], first its nodes and then its instances.
+pub(super) struct Builder<'a> {
+    pub(super) dir: &'a Dir,
+    /// The logs of the processes are named after this path.
+    pub(super) log: &'a Path,
+    /// Whether links go through proxies.
+    pub(super) has_proxies: bool,
+    pub(super) nodes: &'a [TemporaryNode],
+    pub(super) system: System,
+}
+
+impl Builder<'_> {
+    /// Connects the nodes, and adds the instances.
+    pub(super) fn build(mut self, deployments: Vec<Deployment>) -> Result<System, CliError> {
+        for (number, node) in (1..).zip(self.nodes) {
+            let mut proxies = BTreeMap::new();
+            // The larger id dials.
+            let dialled = if self.has_proxies { 1..number } else { 0..0 };
+            for (peer_number, peer) in dialled.zip(self.nodes) {
+                let target = peer.cluster.address.parse().expect("nodes listen on loopback");
+                proxies.insert(peer.id, self.route(number, peer_number, target)?);
+            }
+            let Some(setup) = self.system.processes.get_mut(number as usize - 1) else { continue };
+            let mut command =
+                setup.command.clone().setting("cluster.proxies", show_nodes(&proxies));
+            if !deployments.is_empty() {
+                command = command.setting("instances.listen", node.instances_address());
+            }
+            setup.command = command;
+        }
+        let n_instances = deployments.iter().map(|it| it.n_instances_max).sum();
+        let mut ports = self.free_ports(n_instances)?.into_iter();
+        for deployment in deployments {
+            let Deployment { service, n_instances_max, .. } = &deployment;
+            let credential_file = self.dir.scratch().join(format!("{}.secret", service.name));
+            let first = self.next_number();
+            for (number, port) in (1..=*n_instances_max).zip(&mut ports) {
+                let instance = self.instance(&deployment, number, port, &credential_file)?;
+                self.system.processes.push(instance);
+            }
+            let (service, processes) = (deployment.service, first..self.next_number());
+            self.system.services.push(ServiceSetup { service, credential_file, processes });
+        }
+        Ok(self.system)
+    }
+
+    fn instance(
+        &mut self,
+        Deployment { service, new_program, .. }: &Deployment,
+        number: u16,
+        port: u16,
+        credential_file: &Path,
+    ) -> Result<NodeSetup, CliError> {
+        let (name, process) = (format!("{}.{number}", service.name), self.next_number());
+        let mut connect = Vec::new();
+        for (node_number, node) in (1..).zip(self.nodes) {
+            connect.push(self.route(process, node_number, node.instances_address())?);
+        }
+        // The path of a socket must be short, so it does not have the name of the service.
+        let journal = self.dir.scratch().join(format!("{process}.sock"));
+        let data = std::path::absolute(self.dir.data().join(&name))?;
+        let log = self.log.with_extension(format!("{name}.log"));
+        File::create(&log).map_err(|error| file_failed(&log, &error))?;
+        let place =
+            Placement { connect: &connect, credential_file, port, data_dir: &data, log: &log };
+        let tidings = std::env::current_exe()?;
+        let command_of = |program: &PathBuf| {
+            let mut command = service.command(place).setting("log.handlers", journal.display());
+            command.path.clone_from(program);
+            // A killed instance cannot delete its temporary directory.
+            let scratch = self.dir.scratch().display().to_string();
+            command.variables.insert(0, ("TMPDIR".to_owned(), scratch));
+            command.attached(&tidings)
+        };
+        let command = command_of(&service.program);
+        let new_version = new_program.as_ref().map(command_of);
+        Ok(NodeSetup { name, command, new_version, port, journal, data })
+    }
+
+    /// The address that the process `from` dials to reach the port `target` of the process `to`.
+    fn route(&mut self, from: u32, to: u32, target: SocketAddr) -> Result<String, CliError> {
+        let proxies = &mut self.system.proxies;
+        Ok(if self.has_proxies { proxies.add(from, to, target)? } else { target }.to_string())
+    }
+
+    /// The ports of the nodes are still free, and must not be chosen again.
+    fn free_ports(&self, n_ports: u16) -> Result<Vec<u16>, CliError> {
+        let mut ports = ports::choose(0, n_ports + self.nodes.len() as u16)?;
+        for node in self.nodes {
+            ports.retain(|port| !(node.port..=node.instances_address().port()).contains(port));
+        }
+        Ok(ports)
+    }
+
+    fn next_number(&self) -> u32 {
+        self.system.processes.len() as u32 + 1
+    }
+}

@@ -1,0 +1,62 @@
+//! Gives each service of a project a credential, and keeps its secret in a file.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use tidings_client::{ClientError, NodeClient};
+use tidings_types::name::CredentialName;
+
+use crate::error::LaunchError;
+use crate::files::{make_private_dir, removed, write_private_file};
+use crate::project::ProjectService;
+
+/// The settings of an existing credential that [`provide`] has replaced.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replaced {
+    pub permissions: bool,
+    pub secret: bool,
+}
+
+/// Creates the credential of a service, or gives it the permissions of the project file. Afterwards,
+/// `file` has its secret, with mode 0600. If the file was lost, the credential is rotated.
+///
+/// # Errors
+/// [`LaunchError::Client`] if the cluster does not answer or refuses, and [`LaunchError::File`].
+pub async fn provide(
+    client: &NodeClient,
+    service: &ProjectService,
+    file: &Path,
+) -> Result<Replaced, LaunchError> {
+    let (name, permissions, mut replaced) =
+        (&service.name, &service.permissions, Replaced::default());
+    let issued = match client.create_credential(name, permissions).await {
+        Err(ClientError::Refused(problem)) if problem.status == 409 => {
+            replaced.permissions = client.credential(name).await?.permissions != *permissions;
+            if replaced.permissions {
+                client.set_permissions(name, permissions).await?;
+            }
+            replaced.secret = !file.exists();
+            if !replaced.secret {
+                return Ok(replaced);
+            }
+            client.rotate_credential(name, Duration::ZERO).await?
+        }
+        issued => issued?,
+    };
+    file.parent().map_or(Ok(()), make_private_dir)?;
+    write_private_file(file, &issued.secret).map(|()| replaced)
+}
+
+/// Revokes a credential if it exists, and deletes the file with its secret.
+pub(crate) async fn withdraw(
+    client: &NodeClient,
+    name: &CredentialName,
+    file: &Path,
+) -> Result<(), LaunchError> {
+    match client.revoke_credential(name).await {
+        Err(ClientError::Refused(problem)) if problem.status == 404 => {}
+        revoked => drop(revoked?),
+    }
+    removed(file, fs::remove_file(file))
+}

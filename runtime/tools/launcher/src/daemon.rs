@@ -1,0 +1,237 @@
+//! A node or an instance as a process that outlives the command that starts it.
+
+use std::env;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+use std::process::{Child, ExitStatus};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde::Serialize;
+
+use crate::error::LaunchError;
+use crate::files::write_private_file;
+use crate::name::ProcessName;
+use crate::node_lock;
+use crate::process::NodeCommand;
+
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the system may take to end a killed process.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A process ends this long after `node.drain_timeout`, whatever its handlers do.
+const EXIT_MARGIN: Duration = Duration::from_secs(5);
+/// Longer logs are not searched for their last lines.
+const TAIL_BYTES_MAX: u64 = 1 << 20;
+/// Lines of the log in an error.
+const QUOTED_LINES: usize = 8;
+
+/// The data directory, in the directory of the daemon.
+pub(crate) const DATA: &str = "data";
+/// In the place of a program, this name stands for the running binary.
+pub(crate) const OWN_NAME: &str = "tidings";
+
+/// A process that may or may not run.
+#[derive(Clone, Debug)]
+pub struct Daemon {
+    pub name: ProcessName,
+    /// The directory with its log, process id and data.
+    pub dir: PathBuf,
+}
+
+/// A daemon that was started or resumed. It is not stopped on drop.
+#[derive(Debug)]
+pub struct Launch {
+    pub daemon: Daemon,
+    /// `None` if another process has started it.
+    child: Option<Child>,
+    /// Size of the log file before the start.
+    log_start: u64,
+}
+
+/// How a daemon was stopped.
+#[derive(Debug, Serialize)]
+pub struct Stopped {
+    #[serde(flatten)]
+    pub name: ProcessName,
+    /// The signal that ended it, `TERM` or `KILL`; `None` if it did not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub signal: Option<&'static str>,
+    pub duration_ms: u64,
+}
+
+impl Daemon {
+    pub fn log_file(&self) -> PathBuf {
+        self.dir.join("log.txt")
+    }
+
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.join(DATA)
+    }
+
+    /// Names the process that was started. That process holds a lock on the log file.
+    fn pid_file(&self) -> PathBuf {
+        self.dir.join("pid")
+    }
+
+    /// The process, if it runs.
+    pub fn process(&self) -> Option<Pid> {
+        self.node_process().or_else(|| node_lock::owner(&self.log_file(), &self.pid_file()))
+    }
+
+    /// The process that uses the data as a node. A program may need some time until it starts the node.
+    pub(crate) fn node_process(&self) -> Option<Pid> {
+        let lock = self.data_dir().join("LOCK");
+        node_lock::owner(&lock, &lock)
+    }
+
+    /// Starts the program unless it runs, with all its output in the log. This process must be
+    /// `tidings`, whose command `detached` starts the program.
+    pub(crate) fn start(self, mut program: NodeCommand) -> Result<Launch, LaunchError> {
+        let (log_path, launch) = (self.log_file(), self.resumed());
+        let failed = |error: io::Error| LaunchError::file(&log_path, error);
+        let log = File::options().create(true).append(true).open(&log_path).map_err(failed)?;
+        // The process inherits the lock with its output, and so holds it until it ends.
+        if log.try_lock().is_err() {
+            let left =
+                LaunchError::ChildLeft { name: launch.daemon.name.clone(), log: log_path.clone() };
+            return if launch.daemon.process().is_some() { Ok(launch) } else { Err(left) };
+        }
+        let own =
+            env::current_exe().map_err(|error| LaunchError::file(OWN_NAME.as_ref(), error))?;
+        if program.path.as_os_str() == OWN_NAME {
+            program.path.clone_from(&own);
+        }
+        let work_dir = program.work_dir.clone().unwrap_or_default();
+        let mut command = program.detached(&own).command().map_err(failed)?;
+        command.stdout(log.try_clone().map_err(failed)?).stderr(log);
+        let child = command.spawn().map_err(|error| LaunchError::file(&work_dir, error))?;
+        write_private_file(&launch.daemon.pid_file(), &child.id().to_string())?;
+        Ok(Launch { child: Some(child), ..launch })
+    }
+
+    /// The launch of a daemon that runs already.
+    pub fn resumed(self) -> Launch {
+        Launch { log_start: self.log_bytes(), daemon: self, child: None }
+    }
+
+    /// Sends a signal if it runs, and returns its process.
+    pub fn signal(&self, signal: Signal) -> Result<Option<Pid>, LaunchError> {
+        let Some(pid) = self.process() else { return Ok(None) };
+        match kill_process(pid, signal) {
+            // The process ended at this moment.
+            Err(rustix::io::Errno::SRCH) => Ok(None),
+            Err(error) => {
+                Err(LaunchError::NotSignalled { name: self.name.clone(), pid, cause: error.into() })
+            }
+            Ok(()) => Ok(Some(pid)),
+        }
+    }
+
+    /// Sends SIGKILL, and waits until the process is gone. Returns the process if it was running.
+    pub async fn kill(&self) -> Result<Option<Pid>, LaunchError> {
+        let Some(pid) = self.signal(Signal::KILL)? else { return Ok(None) };
+        // Its children would keep the lock of the log. The call fails if it has none.
+        let _ = kill_process_group(pid, Signal::KILL);
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while Instant::now() < deadline {
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            // The program may have started the node in a process of its own.
+            if self.signal(Signal::KILL)?.is_none() {
+                return Ok(Some(pid));
+            }
+        }
+        Err(LaunchError::NotKilled { name: self.name.clone(), pid, waited: KILL_TIMEOUT })
+    }
+
+    /// Waits until the process has ended, and kills it at the deadline. Returns the signal that ended it.
+    async fn wait_or_kill(&self, deadline: Instant) -> Result<&'static str, LaunchError> {
+        while self.process().is_some() {
+            if deadline <= Instant::now() {
+                return self.kill().await.map(|_| "KILL");
+            }
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+        }
+        Ok("TERM")
+    }
+
+    /// The last lines of its log, after this position.
+    pub fn last_lines(&self, n_lines: usize, start: u64) -> Result<String, LaunchError> {
+        let path = self.log_file();
+        let failed = |error: io::Error| LaunchError::file(&path, error);
+        let mut log = File::open(&path).map_err(failed)?;
+        let size = log.metadata().map_err(failed)?.len();
+        log.seek(SeekFrom::Start(start.max(size.saturating_sub(TAIL_BYTES_MAX))))
+            .map_err(failed)?;
+        let mut text = Vec::new();
+        log.read_to_end(&mut text).map_err(failed)?;
+        let text = String::from_utf8_lossy(&text);
+        let lines: Vec<_> = text.lines().collect();
+        Ok(lines.get(lines.len().saturating_sub(n_lines)..).unwrap_or_default().join("\n"))
+    }
+
+    /// Size of the log file.
+    pub fn log_bytes(&self) -> u64 {
+        fs::metadata(self.log_file()).map_or(0, |metadata| metadata.len())
+    }
+}
+
+impl Launch {
+    /// The id of the process, if this launch has created it.
+    pub fn pid(&self) -> Option<u32> {
+        self.child.as_ref().map(Child::id)
+    }
+
+    /// The exit status, if this launch has created the process and the daemon no longer runs.
+    pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, LaunchError> {
+        let exit = self.child.as_mut().map(Child::try_wait).transpose();
+        let exit = exit.map_err(|error| LaunchError::file(&self.daemon.pid_file(), error))?;
+        // A program that starts the node in another process may itself end.
+        Ok(exit.flatten().filter(|_| self.daemon.process().is_none()))
+    }
+
+    /// The last lines of the log since the launch, each after a line break.
+    pub(crate) fn quoted_log(&self) -> String {
+        let log = self.daemon.last_lines(QUOTED_LINES, self.log_start).unwrap_or_default();
+        log.lines().map(|line| format!("\n  | {line}")).collect()
+    }
+}
+
+/// Stops daemons with SIGTERM, and kills each daemon that needs much longer than its drain timeout.
+pub(crate) async fn stop_all(daemons: &[(Daemon, Duration)]) -> Result<Vec<Stopped>, LaunchError> {
+    let began = Instant::now();
+    // All at once: a node that stops waits for the other nodes to confirm its last outcomes.
+    let mut terminated = Vec::new();
+    for (daemon, _) in daemons {
+        terminated.push(daemon.signal(Signal::TERM)?.is_some());
+    }
+    // A paused process reacts to no other signal until it gets this signal.
+    for (daemon, _) in daemons {
+        daemon.signal(Signal::CONT)?;
+    }
+    let mut stopped = Vec::new();
+    for ((daemon, drain_timeout), was_running) in daemons.iter().zip(terminated) {
+        let deadline = began + *drain_timeout + EXIT_MARGIN;
+        let signal = if was_running { Some(daemon.wait_or_kill(deadline).await?) } else { None };
+        let duration_ms = if was_running { began.elapsed().as_millis() as u64 } else { 0 };
+        stopped.push(Stopped { name: daemon.name.clone(), signal, duration_ms });
+    }
+    Ok(stopped)
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn last_lines_begin_at_this_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Daemon { name: ProcessName::Node(NodeId::new(1)), dir: dir.path().to_owned() };
+        fs::write(node.log_file(), "old\none\ntwo\nthree\n").unwrap();
+        assert_eq!(node.last_lines(2, 0).unwrap(), "two\nthree");
+        assert_eq!(node.last_lines(9, 4).unwrap(), "one\ntwo\nthree");
+        assert_eq!(node.last_lines(9, node.log_bytes()).unwrap(), "");
+    }
+}

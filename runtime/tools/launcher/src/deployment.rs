@@ -1,0 +1,338 @@
+//! Starts, scales and restarts the instances of a project, on the nodes of a cluster.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use std::{fs, slice};
+
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tidings_client::JSON;
+use tidings_config::load::{Options, load, load_from};
+use tidings_types::credential::TopicPattern;
+use tidings_types::limits::DRAIN_TIMEOUT;
+use tidings_types::name::CredentialName;
+
+use crate::cluster::Cluster;
+use crate::daemon::{Launch, Stopped};
+use crate::error::LaunchError;
+use crate::files::{absolute, file_names};
+use crate::instance::{self, Instance, StartRecord};
+use crate::name::InstanceName;
+use crate::process::NodeCommand;
+use crate::project::{Placement, Project, ProjectService, Protocol};
+use crate::readiness::{GROUPS_CHECK, failed_check};
+use crate::{credentials, ports};
+
+/// Longer than the time after which an instance gives up its search for a node.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A program without probes counts as ready once it has run for this time.
+const RUNNING_MIN: Duration = Duration::from_secs(1);
+
+/// A project on a cluster whose nodes run.
+pub struct Deployment<'a> {
+    pub cluster: &'a Cluster,
+    pub project: &'a Project,
+    /// Is called after each step.
+    pub on_step: &'a dyn Fn(Step<'_>),
+}
+
+/// A finished step of a deployment.
+#[derive(Clone, Copy, Debug)]
+pub enum Step<'a> {
+    Stopped(&'a Stopped),
+    /// The instance has become ready, this long after its start.
+    Ready(&'a InstanceName, Duration),
+    /// The credential had other permissions than the project file.
+    PermissionsReplaced(&'a CredentialName),
+    /// The credential existed, and the launcher did not have its secret.
+    SecretReplaced(&'a CredentialName),
+    /// The service is no longer in the project file.
+    Revoked(&'a CredentialName),
+}
+
+impl Deployment<'_> {
+    /// Makes credentials and instances match the project file. Running instances stay untouched,
+    /// unless they are surplus or their settings have changed.
+    pub async fn apply(&self) -> Result<(), LaunchError> {
+        let (mut surplus, mut kept) = (Vec::new(), Vec::new());
+        for instance in self.cluster.instances()? {
+            let InstanceName { service, number } = &instance.name;
+            let record = instance.record()?;
+            match self.project.service(service.as_str()) {
+                // Its new port may be the old port of another instance, so all of them stop first.
+                Ok(service)
+                    if service.port_of(*number).is_some_and(|it| Some(it) != record.port) =>
+                {
+                    surplus.push(instance);
+                }
+                Ok(service) if *number <= service.n_instances => {
+                    kept.push((instance, record));
+                }
+                _ => surplus.push(instance),
+            }
+        }
+        self.remove(&surplus).await?;
+        self.withdraw_unused_credentials().await?;
+        let mut wanted = Vec::new();
+        for service in &self.project.services {
+            self.create_topics(service).await?;
+            self.provide_credential(service).await?;
+            wanted.extend(self.first_instances(service, service.n_instances));
+        }
+        let (mut current, mut outdated) = (Vec::new(), Vec::new());
+        for (instance, record) in kept.into_iter().filter(|(instance, _)| instance.is_running()) {
+            let has_port = self.service_of(&instance)?.protocol == Protocol::Instance;
+            let is_current = has_port == record.port.is_some()
+                && self.command(&instance, record.port)?.1 == record;
+            if is_current { current.push(instance) } else { outdated.push(instance) }
+        }
+        self.start_missing(&wanted).await?;
+        // An earlier `up` may have left a new version that is not ready. It must not replace further instances.
+        current.retain(|it| outdated.iter().any(|other| other.name.service == it.name.service));
+        self.wait_for_running(&current).await?;
+        self.replace_in_turn(&outdated).await
+    }
+
+    /// Starts or stops instances, so that the instances 1 to `n_instances` of the service run.
+    pub async fn scale(
+        &self,
+        service: &ProjectService,
+        n_instances: u16,
+    ) -> Result<(), LaunchError> {
+        if 0 < n_instances {
+            self.prepare(service).await?;
+        }
+        let mut surplus = self.cluster.instances()?;
+        surplus.retain(|it| it.name.service == service.name && n_instances < it.name.number);
+        self.remove(&surplus).await?;
+        self.start_missing(&self.first_instances(service, n_instances)).await
+    }
+
+    /// Replaces one instance after the other. It ends at the first instance that does not become ready.
+    pub async fn restart(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        self.prepare_all(instances).await?;
+        let mut instances = instances.to_vec();
+        // A broken program then fails before a working instance is stopped.
+        instances.sort_by_key(Instance::is_running);
+        self.replace_in_turn(&instances).await
+    }
+
+    /// Starts the instances that do not run, and waits until all these instances are ready.
+    pub async fn revive(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        let (running, stopped): (Vec<_>, Vec<_>) =
+            instances.iter().cloned().partition(Instance::is_running);
+        self.prepare_all(&stopped).await?;
+        self.start_missing(&stopped).await?;
+        self.wait_for_running(&running).await
+    }
+
+    async fn wait_for_running(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        for instance in instances {
+            self.wait_until_ready(instance, instance.daemon().resumed(), Instant::now()).await?;
+        }
+        Ok(())
+    }
+
+    fn first_instances(&self, service: &ProjectService, n_instances: u16) -> Vec<Instance> {
+        let name = |number| InstanceName { service: service.name.clone(), number };
+        (1..=n_instances).map(|number| Instance::new(self.cluster.dir(), name(number))).collect()
+    }
+
+    fn service_of(&self, instance: &Instance) -> Result<&ProjectService, LaunchError> {
+        self.project.service(instance.name.service.as_str())
+    }
+
+    async fn prepare_all(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        let names: BTreeSet<_> = instances.iter().map(|it| it.name.service.as_str()).collect();
+        for name in names {
+            self.prepare(self.project.service(name)?).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds a missing program or an unreachable cluster before any instance is stopped.
+    async fn prepare(&self, service: &ProjectService) -> Result<(), LaunchError> {
+        service.check_program()?;
+        self.create_topics(service).await?;
+        self.provide_credential(service).await
+    }
+
+    /// An instance creates the topics of its groups, and a client of the HTTP API does not.
+    async fn create_topics(&self, service: &ProjectService) -> Result<(), LaunchError> {
+        if service.protocol == Protocol::Instance {
+            return Ok(());
+        }
+        let client = self.cluster.client()?;
+        for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
+            let body = json!({ "name": name }).to_string();
+            client.post::<IgnoredAny>("/v1/topics", JSON, body).await?;
+        }
+        Ok(())
+    }
+
+    async fn provide_credential(&self, service: &ProjectService) -> Result<(), LaunchError> {
+        let file = self.cluster.credentials_dir().join(service.name.as_str());
+        let replaced = credentials::provide(&self.cluster.client()?, service, &file).await?;
+        if replaced.permissions {
+            (self.on_step)(Step::PermissionsReplaced(&service.name));
+        }
+        if replaced.secret {
+            (self.on_step)(Step::SecretReplaced(&service.name));
+        }
+        Ok(())
+    }
+
+    async fn withdraw_unused_credentials(&self) -> Result<(), LaunchError> {
+        let dir = self.cluster.credentials_dir();
+        let unused = file_names(&dir)?.into_iter().filter(|it| self.project.service(it).is_err());
+        for name in unused.filter_map(|name| CredentialName::new(name).ok()) {
+            credentials::withdraw(&self.cluster.client()?, &name, &dir.join(name.as_str())).await?;
+            (self.on_step)(Step::Revoked(&name));
+        }
+        Ok(())
+    }
+
+    async fn replace_in_turn(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        for instance in instances.iter().map(slice::from_ref) {
+            self.stop(instance).await?;
+            self.start_missing(instance).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        self.stop(instances).await?;
+        instances.iter().try_for_each(Instance::forget)
+    }
+
+    async fn stop(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        for stopped in instance::stop(instances).await?.iter().filter(|it| it.signal.is_some()) {
+            (self.on_step)(Step::Stopped(stopped));
+        }
+        Ok(())
+    }
+
+    /// Starts the instances that do not run, all at once. Returns the first failure after each of
+    /// them is ready or has failed.
+    async fn start_missing(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        let (began, mut launches) = (Instant::now(), Vec::new());
+        for instance in instances.iter().filter(|instance| !instance.is_running()) {
+            let has_port = self.service_of(instance)?.protocol == Protocol::Instance;
+            let port = has_port.then(|| self.choose_port(instance)).transpose()?;
+            let (command, record) = self.command(instance, port)?;
+            instance.write_record(&record)?;
+            launches.push((instance, instance.daemon().start(command)?));
+        }
+        let mut result = Ok(());
+        for (instance, launch) in launches {
+            let ready = self.wait_until_ready(instance, launch, began).await;
+            result = result.and(ready);
+        }
+        result
+    }
+
+    /// The port from the project file, or else the port of the last start, or else a free port.
+    fn choose_port(&self, instance: &Instance) -> Result<u16, LaunchError> {
+        if let Some(port) = self.service_of(instance)?.port_of(instance.name.number) {
+            let instance = instance.name.clone();
+            let in_use = |cause| LaunchError::InstancePortInUse { instance, port, cause };
+            return ports::listen(port).map(|_| port).map_err(in_use);
+        }
+        let last = instance.record().ok().and_then(|record| record.port);
+        if let Some(port) = last.filter(|port| ports::listen(*port).is_ok()) {
+            return Ok(port);
+        }
+        // An instance that is starting has not opened its port yet.
+        let records = self.cluster.instances()?.into_iter().map(|other| other.record());
+        let taken = records.filter_map(|record| record.map(|it| it.port).transpose());
+        ports::choose_except(&taken.collect::<Result<Vec<_>, LaunchError>>()?)
+    }
+
+    /// A client of the HTTP API has no port.
+    fn command(
+        &self,
+        instance: &Instance,
+        port: Option<u16>,
+    ) -> Result<(NodeCommand, StartRecord), LaunchError> {
+        let (service, daemon) = (self.service_of(instance)?, instance.daemon());
+        let file = absolute(&self.cluster.credentials_dir().join(service.name.as_str()))?;
+        let command = match port {
+            Some(port) => service.command(Placement {
+                connect: &self.cluster.instances_addresses(),
+                credential_file: &file,
+                port,
+                data_dir: &absolute(&daemon.data_dir())?,
+                log: &daemon.log_file(),
+            }),
+            None => {
+                let secret =
+                    fs::read_to_string(&file).map_err(|it| LaunchError::file(&file, it))?;
+                service.http_command(&self.cluster.servers(), secret.trim(), &daemon.log_file())
+            }
+        };
+        let record = StartRecord {
+            port,
+            drain_timeout: drain_timeout(service),
+            program: service.program.clone(),
+            arguments: service.arguments.clone(),
+            variables: command.variables.clone(),
+        };
+        Ok((command, record))
+    }
+
+    async fn wait_until_ready(
+        &self,
+        instance: &Instance,
+        mut launch: Launch,
+        began: Instant,
+    ) -> Result<(), LaunchError> {
+        let (port, dir, name) =
+            (instance.record()?.port, self.cluster.dir().to_owned(), instance.name.clone());
+        loop {
+            // A child stops running a moment before it has a status, so only its status counts.
+            let status = launch.ended()?;
+            if status.is_some() || launch.pid().is_none() && !instance.is_running() {
+                let log = launch.quoted_log();
+                return Err(LaunchError::InstanceEnded { dir, instance: name, status, log });
+            }
+            let check = match port {
+                Some(port) => failed_check(port).await,
+                None if RUNNING_MIN <= began.elapsed() => None,
+                None => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+            let Some(check) = check else {
+                (self.on_step)(Step::Ready(&name, began.elapsed()));
+                return Ok(());
+            };
+            if check.check == GROUPS_CHECK {
+                // The next `up` then starts it again, and waits for it.
+                instance::stop(slice::from_ref(instance)).await?;
+                return Err(LaunchError::InstanceRefused {
+                    dir,
+                    instance: name,
+                    reason: check.detail,
+                });
+            }
+            if READY_TIMEOUT < began.elapsed() {
+                let reason = format!("after {READY_TIMEOUT:?}: {}", check.detail);
+                let log = launch.quoted_log();
+                return Err(LaunchError::InstanceNotReady { dir, instance: name, reason, log });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The longest `node.drain_timeout` that the program may read: from `env`, or from inherited variables.
+fn drain_timeout(service: &ProjectService) -> Duration {
+    let file = service.env.get("TIDINGS_CONFIG").map(|file| service.work_dir.join(file));
+    let variables: Vec<_> = service.env.iter().map(|(name, it)| (name.into(), it.into())).collect();
+    let own = load_from(&Options::with_file(file).for_client(), &variables);
+    // The program itself reports settings that are wrong.
+    let loaded = [own, load(Options::default().for_client())].into_iter().flatten();
+    loaded.map(|loaded| loaded.config.node.drain_timeout).max().unwrap_or(DRAIN_TIMEOUT)
+}

@@ -1,0 +1,89 @@
+//! One instance of a project on this machine: its files, and the record of its last start.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use tidings_types::limits::DRAIN_TIMEOUT;
+
+use crate::daemon::{Daemon, Stopped, stop_all};
+use crate::error::LaunchError;
+use crate::files::{file_names, make_private_dir, removed, write_private_file};
+use crate::name::{InstanceName, ProcessName};
+
+/// The directory of all instances, in the directory of the cluster.
+pub(crate) const INSTANCES: &str = "instances";
+
+/// An instance that may or may not run.
+#[derive(Clone, Debug)]
+pub struct Instance {
+    pub name: InstanceName,
+    /// The directory with its record, log and data.
+    pub dir: PathBuf,
+}
+
+/// How an instance was started. An instance without a record does not belong to the cluster.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StartRecord {
+    /// The HTTP port on 127.0.0.1. A client of the HTTP API has none.
+    pub(crate) port: Option<u16>,
+    pub(crate) drain_timeout: Duration,
+    pub(crate) program: PathBuf,
+    pub(crate) arguments: Vec<String>,
+    pub(crate) variables: Vec<(String, String)>,
+}
+
+impl Instance {
+    pub(crate) fn new(cluster_dir: &Path, name: InstanceName) -> Self {
+        Self { dir: cluster_dir.join(INSTANCES).join(name.to_string()), name }
+    }
+
+    /// The instances of the cluster in this directory, ordered by name.
+    pub(crate) fn all(cluster_dir: &Path) -> Result<Vec<Self>, LaunchError> {
+        let names = file_names(&cluster_dir.join(INSTANCES))?;
+        let mut names: Vec<_> = names.iter().filter_map(|name| InstanceName::parse(name)).collect();
+        names.sort();
+        let instances = names.into_iter().map(|name| Self::new(cluster_dir, name));
+        Ok(instances.filter(|instance| instance.record_file().exists()).collect())
+    }
+
+    pub fn daemon(&self) -> Daemon {
+        Daemon { name: ProcessName::Instance(self.name.clone()), dir: self.dir.clone() }
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.daemon().process().is_some()
+    }
+
+    pub(crate) fn record(&self) -> Result<StartRecord, LaunchError> {
+        let path = self.record_file();
+        let read = || serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from);
+        read().map_err(|error| LaunchError::file(&path, error))
+    }
+
+    pub(crate) fn write_record(&self, record: &StartRecord) -> Result<(), LaunchError> {
+        let path = self.record_file();
+        let text =
+            serde_json::to_string(record).map_err(|error| LaunchError::file(&path, error))?;
+        make_private_dir(&self.dir)?;
+        write_private_file(&path, &text)
+    }
+
+    /// Takes a stopped instance out of the cluster. Its log and data stay for its next start.
+    pub(crate) fn forget(&self) -> Result<(), LaunchError> {
+        removed(&self.record_file(), fs::remove_file(self.record_file()))
+    }
+
+    fn record_file(&self) -> PathBuf {
+        self.dir.join("start.json")
+    }
+}
+
+/// Stops these instances gracefully, all at once.
+pub async fn stop(instances: &[Instance]) -> Result<Vec<Stopped>, LaunchError> {
+    // A damaged record must not keep any instance running.
+    let drain_timeout = |it: &Instance| it.record().map_or(DRAIN_TIMEOUT, |it| it.drain_timeout);
+    stop_all(&instances.iter().map(|it| (it.daemon(), drain_timeout(it))).collect::<Vec<_>>()).await
+}

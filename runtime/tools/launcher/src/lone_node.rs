@@ -1,0 +1,96 @@
+//! The data of a lone node, with which `tidings up` continues as the first node of a cluster.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tidings_log::{Identity, RealDisk};
+use tidings_types::id::{ClusterId, NodeId};
+
+use crate::error::LaunchError;
+use crate::node_lock;
+
+/// The file that makes a directory a data directory.
+pub(crate) const IDENTITY: &str = "IDENTITY";
+/// Everything that a node writes. The file that marks a data directory comes last.
+const PARTS: [&str; 15] = [
+    "log",
+    "archive",
+    "BALLAST",
+    "ckpt",
+    "store",
+    "services",
+    "outbox.jsonl",
+    "running",
+    "peers",
+    "DAMAGED",
+    "RESTORING",
+    "SCRUBBED",
+    "UNREADABLE",
+    "LOCK",
+    IDENTITY,
+];
+
+#[derive(Debug)]
+pub struct LoneNode {
+    pub dir: PathBuf,
+    pub id: NodeId,
+    pub cluster: ClusterId,
+}
+
+impl LoneNode {
+    /// The stopped node that owns the directory of the cluster, or its parent directory. By default
+    /// that is `.tidings`, where `tidings serve` keeps its data.
+    pub fn find(cluster_dir: &Path) -> Result<Option<Self>, LaunchError> {
+        let dirs = [Some(cluster_dir), cluster_dir.parent()].into_iter().flatten();
+        let Some(dir) = dirs.into_iter().find(|dir| dir.join(IDENTITY).exists()) else {
+            return Ok(None);
+        };
+        let lock = dir.join("LOCK");
+        // A second cluster beside it would look as if the events were gone.
+        if let Some(pid) = node_lock::owner(&lock, &lock) {
+            return Err(LaunchError::DataInUse { pid, data_dir: dir.to_owned() });
+        }
+        let failed = |error: tidings_log::OpenError| LaunchError::file(dir, error);
+        let disk = RealDisk::open_read_only(dir).map_err(failed)?;
+        let identity = Identity::read(&disk).map_err(failed)?;
+        Ok(identity.map(|it| Self { dir: dir.to_owned(), id: it.node, cluster: it.cluster }))
+    }
+
+    /// Moves the data to this directory. If it is interrupted, the next call moves the rest.
+    pub fn move_to(&self, data_dir: &Path) -> Result<(), LaunchError> {
+        for part in PARTS {
+            let path = self.dir.join(part);
+            if path.exists() {
+                fs::rename(&path, data_dir.join(part))
+                    .map_err(|error| LaunchError::file(&path, error))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A service whose read model stayed behind would miss the events that it has counted.
+    #[test]
+    fn read_models_move_with_the_log() {
+        let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+        let [from, to] = [dirs[0].path(), dirs[1].path()];
+        for path in
+            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events", "cluster/notes"]
+        {
+            fs::create_dir_all(from.join(path).parent().unwrap()).unwrap();
+            fs::write(from.join(path), "").unwrap();
+        }
+        let (id, cluster) = (NodeId::new(1), ClusterId::new([1; 16]));
+        LoneNode { dir: from.to_owned(), id, cluster }.move_to(to).unwrap();
+        assert!(
+            ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events"]
+                .iter()
+                .all(|it| to.join(it).exists())
+        );
+        assert!(from.join("cluster/notes").exists());
+    }
+}

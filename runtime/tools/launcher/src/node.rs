@@ -1,0 +1,60 @@
+//! One node of a cluster on this machine: its files and its process.
+
+use std::path::PathBuf;
+
+use rustix::process::Pid;
+use tidings_config::config::Config;
+use tidings_config::load::{Options, load_from};
+use tidings_types::id::NodeId;
+
+use crate::daemon::{Daemon, Launch};
+use crate::error::LaunchError;
+use crate::lone_node::IDENTITY;
+use crate::name::ProcessName;
+
+/// A node that may or may not run.
+#[derive(Clone, Debug)]
+pub struct ClusterNode {
+    pub id: NodeId,
+    /// The directory with the node's settings, certificate, log and data.
+    pub dir: PathBuf,
+}
+
+/// A node that was started or resumed. It is not stopped on drop.
+#[derive(Debug)]
+pub struct StartedNode {
+    pub node: ClusterNode,
+    pub launch: Launch,
+}
+
+impl ClusterNode {
+    pub fn daemon(&self) -> Daemon {
+        Daemon { name: ProcessName::Node(self.id), dir: self.dir.clone() }
+    }
+
+    pub fn settings_file(&self) -> PathBuf {
+        self.dir.join("node.toml")
+    }
+
+    pub fn data_dir(&self) -> PathBuf {
+        self.daemon().data_dir()
+    }
+
+    /// Whether the node has started before.
+    pub fn has_data(&self) -> bool {
+        self.data_dir().join(IDENTITY).exists()
+    }
+
+    /// The node's settings, with the node as the only server of clients.
+    pub fn config(&self) -> Result<Config, LaunchError> {
+        let options = Options::with_file(Some(self.settings_file()));
+        let mut config = load_from(&options, &[])?.config;
+        config.client.server = config.server_urls().swap_remove(0);
+        Ok(config)
+    }
+
+    /// The node's process, if it runs.
+    pub fn process(&self) -> Option<Pid> {
+        self.daemon().process()
+    }
+}

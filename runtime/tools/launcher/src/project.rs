@@ -1,0 +1,323 @@
+//! The project file, which lists the programs of a system and the number of their instances.
+//!
+//! `docs/project.md` describes its keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::num::NonZeroU32;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use tidings_config::key::variable;
+use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::id::NodeId;
+use tidings_types::limits::CREDENTIAL_INSTANCES_MAX;
+use tidings_types::name::{CredentialName, GroupName};
+
+use crate::error::LaunchError;
+use crate::process::NodeCommand;
+
+/// `tidings up` looks for this file in the current directory.
+pub const DEFAULT_FILE: &str = "tidings.project.toml";
+/// The launcher decides these settings of an instance, or they are only for nodes.
+const RESERVED_KEYS: [&str; 9] = [
+    "connect",
+    "credential",
+    "credential_file",
+    "http.port",
+    "http.tls_cert",
+    "http.tls_key",
+    "node.data_dir",
+    "cluster.nodes",
+    "instances.listen",
+];
+/// The operator's tokens, which a service must not inherit.
+const TOKEN_KEYS: [&str; 2] = ["http.token", "client.token"];
+
+/// A valid project file.
+#[derive(Clone, Debug)]
+pub struct Project {
+    /// The absolute path of the file.
+    pub file: PathBuf,
+    /// The number of nodes: 1, 3, 5, 7 or 9. `None` leaves it to the command.
+    pub nodes: Option<u16>,
+    /// Ordered by name.
+    pub services: Vec<ProjectService>,
+}
+
+/// One program of a project.
+#[derive(Clone, Debug)]
+pub struct ProjectService {
+    /// Also the name of its credential. It has no dot, and is not the name of a node.
+    pub name: CredentialName,
+    /// An absolute path, or a name that is searched for in `PATH`. It may not exist yet.
+    pub program: PathBuf,
+    pub arguments: Vec<String>,
+    /// The directory of the project file, in which the program starts.
+    pub work_dir: PathBuf,
+    pub protocol: Protocol,
+    pub n_instances: u16,
+    pub permissions: Permissions,
+    /// Further environment variables.
+    pub env: BTreeMap<String, String>,
+    /// The HTTP port of instance 1; each further instance adds 1. `None` means free ports.
+    pub first_port: Option<u16>,
+    /// Whether each instance has a data directory that outlives its process.
+    pub has_data_dir: bool,
+}
+
+/// How a program talks to the nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Protocol {
+    /// It is built on `Node::from_env()`, and runs as a service instance.
+    #[default]
+    Instance,
+    /// It is a client of the HTTP API, and has no probes.
+    Http,
+}
+
+/// The settings of one instance that the project file does not decide.
+#[derive(Clone, Copy, Debug)]
+pub struct Placement<'a> {
+    /// Where the nodes listen for instances: `host:port`.
+    pub connect: &'a [String],
+    /// The absolute path of the file with the secret.
+    pub credential_file: &'a Path,
+    /// The HTTP port on 127.0.0.1.
+    pub port: u16,
+    /// An absolute path. It is used only if the service has a data directory.
+    pub data_dir: &'a Path,
+    pub log: &'a Path,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ProjectFile {
+    nodes: Option<u16>,
+    #[serde(default)]
+    services: BTreeMap<CredentialName, ServiceTable>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServiceTable {
+    command: Vec<String>,
+    #[serde(default)]
+    protocol: Protocol,
+    instances: Option<u16>,
+    #[serde(default)]
+    consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
+    #[serde(default)]
+    publish: BTreeSet<TopicPattern>,
+    publish_rate: Option<NonZeroU32>,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    port: Option<u16>,
+    #[serde(default)]
+    data_dir: bool,
+}
+
+impl Project {
+    /// Reads and checks a project file. It does not look for the programs.
+    ///
+    /// # Errors
+    /// [`LaunchError::Project`] if the file cannot be read, or with its first mistake.
+    pub fn load(path: &Path) -> Result<Self, LaunchError> {
+        let read = || {
+            let file = std::path::absolute(path)?;
+            Ok((fs::read_to_string(&file)?, file))
+        };
+        read()
+            .map_err(|error: std::io::Error| error.to_string())
+            .and_then(|(text, file)| Self::parse(&text, file))
+            .map_err(|reason| LaunchError::Project { file: path.to_owned(), reason })
+    }
+
+    /// The service with this name.
+    ///
+    /// # Errors
+    /// [`LaunchError::NoService`], which lists the services that exist.
+    pub fn service(&self, name: &str) -> Result<&ProjectService, LaunchError> {
+        self.services.iter().find(|service| service.name.as_str() == name).ok_or_else(|| {
+            let known: Vec<_> = self.services.iter().map(|it| it.name.as_str()).collect();
+            let (file, name) = (self.file.clone(), name.to_owned());
+            LaunchError::NoService { file, name, known: known.join(", ") }
+        })
+    }
+
+    fn parse(text: &str, file: PathBuf) -> Result<Self, String> {
+        let ProjectFile { nodes, services } =
+            toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+        if let Some(n_nodes) = nodes.filter(|n_nodes| !matches!(n_nodes, 1 | 3 | 5 | 7 | 9)) {
+            return Err(format!("`nodes` is {n_nodes}, and must be 1, 3, 5, 7 or 9"));
+        }
+        let dir = file.parent().expect("an absolute path of a file has a parent");
+        let services = services.into_iter().map(|(name, table)| {
+            let place = format!("[services.{name}]");
+            ProjectService::new(name, table, dir).map_err(|reason| format!("{place}: {reason}"))
+        });
+        let services = services.collect::<Result<Vec<_>, _>>()?;
+        let mut users = BTreeMap::new();
+        for service in &services {
+            for port in (1..=service.n_instances).filter_map(|number| service.port_of(number)) {
+                if let Some(other) = users.insert(port, &service.name) {
+                    return Err(format!("{other} and {} both need the port {port}", service.name));
+                }
+            }
+        }
+        Ok(Self { file, nodes, services })
+    }
+}
+
+impl ProjectService {
+    /// The HTTP port that the file gives to the instance with this number, which counts from 1.
+    pub fn port_of(&self, number: u16) -> Option<u16> {
+        self.first_port?.checked_add(number.checked_sub(1)?)
+    }
+
+    /// Checks that the service can have this many instances. The error is a sentence for the user.
+    pub fn check_count(&self, n_instances: u16) -> Result<(), String> {
+        if CREDENTIAL_INSTANCES_MAX < usize::from(n_instances) {
+            let limit = CREDENTIAL_INSTANCES_MAX;
+            return Err(format!("{n_instances} instances exceed the limit of {limit}"));
+        }
+        match self.first_port {
+            Some(first) if 0 < n_instances && self.port_of(n_instances).is_none() => {
+                Err(format!("there are not enough ports above {first} for {n_instances} instances"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the program exists and is executable. A name in `PATH` is searched for only at the start.
+    ///
+    /// # Errors
+    /// [`LaunchError::NoServiceProgram`].
+    pub fn check_program(&self) -> Result<(), LaunchError> {
+        let metadata = fs::metadata(&self.program);
+        let is_executable =
+            metadata.is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+        if is_executable || self.program.is_relative() {
+            return Ok(());
+        }
+        let (service, program) = (self.name.clone(), self.program.clone());
+        Err(LaunchError::NoServiceProgram { service, program })
+    }
+
+    /// The command line of one instance. The caller may change its program and add variables.
+    pub fn command(&self, place: Placement<'_>) -> NodeCommand {
+        let command = self
+            .bare_command(place.log)
+            .setting("connect", place.connect.join(","))
+            .setting("credential_file", place.credential_file.display())
+            .setting("http.port", place.port);
+        match self.has_data_dir {
+            true => command.setting("node.data_dir", place.data_dir.display()),
+            false => command,
+        }
+    }
+
+    /// The command line of a client of the HTTP API. `servers` has the URLs of the nodes, with commas.
+    pub(crate) fn http_command(&self, servers: &str, secret: &str, log: &Path) -> NodeCommand {
+        self.bare_command(log).setting("client.server", servers).setting("client.token", secret)
+    }
+
+    fn bare_command(&self, log: &Path) -> NodeCommand {
+        let mut command = NodeCommand::new(&self.program, &self.arguments, log);
+        command.work_dir = Some(self.work_dir.clone());
+        // The caller's file of settings is meant for nodes.
+        command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
+        command.hidden_variables.extend(RESERVED_KEYS.into_iter().chain(TOKEN_KEYS).map(variable));
+        command.variables.extend(self.env.clone());
+        command
+    }
+
+    fn new(name: CredentialName, table: ServiceTable, dir: &Path) -> Result<Self, String> {
+        let ServiceTable {
+            command,
+            protocol,
+            instances,
+            consume,
+            publish,
+            publish_rate,
+            env,
+            port,
+            data_dir,
+        } = table;
+        if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
+            return Err("the name of a service must not have a dot, or look like n1".to_owned());
+        }
+        let Some((program, arguments)) = command.split_first().filter(|it| !it.0.is_empty()) else {
+            return Err("`command` needs a program, as in [\"target/release/billing\"]".to_owned());
+        };
+        if let Some(name) = RESERVED_KEYS.map(variable).iter().find(|it| env.contains_key(*it)) {
+            return Err(format!("`env` must not set {name}, because tidings decides it"));
+        }
+        if protocol == Protocol::Http && (port.is_some() || data_dir) {
+            return Err("`port` and `data_dir` do not apply to the protocol \"http\"".to_owned());
+        }
+        let service = Self {
+            name,
+            protocol,
+            program: if program.contains('/') { dir.join(program) } else { program.into() },
+            arguments: arguments.to_vec(),
+            work_dir: dir.to_owned(),
+            n_instances: instances.unwrap_or(1),
+            permissions: Permissions { consume, publish, publish_rate },
+            env,
+            first_port: port.filter(|port| *port != 0),
+            has_data_dir: data_dir,
+        };
+        service.check_count(service.n_instances)?;
+        Ok(service)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Project, String> {
+        Project::parse(text, "/shop/tidings.project.toml".into())
+    }
+
+    #[test]
+    fn paths_are_relative_to_the_file() {
+        let text = "[services.billing]\ncommand = ['bin/billing', '-v']\nport = 8000\n\
+                    [services.mail]\ncommand = ['sh']\ninstances = 0";
+        let project = parse(text).unwrap();
+        let [billing, mail] = ["billing", "mail"].map(|name| project.service(name).unwrap());
+        assert_eq!(billing.program, Path::new("/shop/bin/billing"));
+        assert_eq!((billing.n_instances, billing.port_of(3)), (1, Some(8002)));
+        assert_eq!((mail.n_instances, mail.port_of(1)), (0, None));
+        assert!(billing.check_program().is_err() && mail.check_program().is_ok());
+        assert!(project.service("bill").unwrap_err().to_string().contains("billing, mail"));
+    }
+
+    #[test]
+    fn each_mistake_is_named() {
+        let service = |rest: &str| format!("[services.a]\ncommand = ['a']\n{rest}");
+        for (text, expected) in [
+            ("node = 3".to_owned(), "unknown field `node`"),
+            ("nodes = 2".to_owned(), "must be 1, 3, 5, 7 or 9"),
+            ("[services.a]\ncommand = []".to_owned(), "[services.a]: `command` needs a program"),
+            ("[services.n1]\ncommand = ['a']".to_owned(), "look like n1"),
+            ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not have a dot"),
+            (service("replicas = 2"), "line 3"),
+            (service("publish = ['Orders']"), "line 3"),
+            (service("protocol = 'http'\nport = 80"), "do not apply"),
+            (service("instances = 251"), "limit of 250"),
+            (service("instances = 2\nport = 65535"), "not enough ports"),
+            (service("env = { TIDINGS_HTTP__PORT = '1' }"), "must not set TIDINGS_HTTP__PORT"),
+            (
+                service("instances = 2\nport = 80\n[services.b]\ncommand = ['b']\nport = 81"),
+                "a and b both need the port 81",
+            ),
+        ] {
+            let error = parse(&text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The states of the nodes and instances of a cluster, and waiting until the nodes are ready.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use tidings_api::{CheckInfo, StatusInfo};
+use tidings_client::{Connection, NodeClient};
+use tokio::time::timeout;
+
+use crate::cluster::Cluster;
+use crate::daemon::Daemon;
+use crate::error::LaunchError;
+use crate::instance::Instance;
+use crate::name::ProcessName;
+use crate::node::{ClusterNode, StartedNode};
+use crate::node_lock::is_paused;
+
+/// How long nodes may take to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long new nodes may take to receive the log.
+const VOTING_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long the other nodes may take to notice that a node is back.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The check of `/readyz` that fails if the cluster refuses a group of an instance.
+pub const GROUPS_CHECK: &str = "groups";
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One line of `tidings ps`.
+#[derive(Debug, Serialize)]
+pub struct ProcessReport {
+    #[serde(flatten)]
+    pub name: ProcessName,
+    pub pid: Option<i32>,
+    pub url: String,
+    /// `leader`, `follower` or `candidate`. An instance has no role.
+    pub role: Option<String>,
+    pub state: ProcessState,
+    /// Why the process is not ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    pub log: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProcessState {
+    Ready,
+    NotReady,
+    /// Paused by SIGSTOP.
+    Paused,
+    Stopped,
+}
+
+impl fmt::Display for ProcessState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Ready => "ready",
+            Self::NotReady => "not ready",
+            Self::Paused => "paused",
+            Self::Stopped => "stopped",
+        })
+    }
+}
+
+impl ProcessReport {
+    /// Asks the node, if it runs.
+    async fn of_node(node: &ClusterNode) -> Result<Self, LaunchError> {
+        let mut report = Self::unasked(&node.daemon(), node.config()?.client.server);
+        if report.state != ProcessState::NotReady {
+            return Ok(report);
+        }
+        if node.daemon().node_process().is_none() {
+            return Ok(report.answered(Some("its program has not started a node yet".to_owned())));
+        }
+        let reason = match status(node).await {
+            Ok(status) => {
+                report.role = Some(status.role);
+                status.checks.iter().find(|check| !check.ok).map(describe)
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        Ok(report.answered(reason))
+    }
+
+    /// Asks the instance, if it runs.
+    pub async fn of_instance(instance: &Instance) -> Result<Self, LaunchError> {
+        let port = instance.record()?.port;
+        let url = port.map_or("-".to_owned(), |port| format!("http://127.0.0.1:{port}"));
+        let report = Self::unasked(&instance.daemon(), url);
+        if report.state != ProcessState::NotReady {
+            return Ok(report);
+        }
+        let Some(port) = port else { return Ok(report.answered(None)) };
+        Ok(report.answered(failed_check(port).await.as_ref().map(describe)))
+    }
+
+    /// A process that runs is not ready until it has answered.
+    fn unasked(daemon: &Daemon, url: String) -> Self {
+        let process = daemon.process();
+        let state = match process {
+            None => ProcessState::Stopped,
+            Some(process) if is_paused(process) => ProcessState::Paused,
+            Some(_) => ProcessState::NotReady,
+        };
+        let (pid, log) = (process.map(|pid| pid.as_raw_nonzero().get()), daemon.log_file());
+        let (name, log) = (daemon.name.clone(), log.display().to_string());
+        Self { name, pid, url, role: None, state, reason: None, log }
+    }
+
+    fn answered(self, reason: Option<String>) -> Self {
+        let state = if reason.is_none() { ProcessState::Ready } else { ProcessState::NotReady };
+        Self { state, reason, ..self }
+    }
+}
+
+fn describe(check: &CheckInfo) -> String {
+    format!("{}: {}", check.check, check.detail)
+}
+
+/// Reports of all nodes, and then of all instances.
+pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchError> {
+    let mut reports = Vec::new();
+    for node in cluster.nodes() {
+        reports.push(ProcessReport::of_node(&node).await?);
+    }
+    for instance in cluster.instances()? {
+        reports.push(ProcessReport::of_instance(&instance).await?);
+    }
+    Ok(reports)
+}
+
+/// Waits until all these nodes are ready.
+///
+/// # Errors
+/// If one of them exits, with the last lines of its log, or if it takes too long.
+pub async fn wait_until_ready(
+    cluster: &Cluster,
+    started: &mut [StartedNode],
+) -> Result<Duration, LaunchError> {
+    let began = Instant::now();
+    loop {
+        let mut waiting = None;
+        for StartedNode { node, launch } in &mut *started {
+            if let Some(status) = launch.ended()? {
+                let (dir, program) = (cluster.dir().to_owned(), cluster.program().join(" "));
+                let log = launch.quoted_log();
+                return Err(LaunchError::NotStarted { dir, node: node.id, program, status, log });
+            }
+            let report = ProcessReport::of_node(node).await?;
+            if report.state != ProcessState::Ready {
+                waiting = Some((node.id, report.reason));
+            }
+        }
+        let Some((node, reason)) = waiting else { return Ok(began.elapsed()) };
+        if began.elapsed() > READY_TIMEOUT {
+            let reason = reason.unwrap_or_else(|| "it does not run".to_owned());
+            let dir = cluster.dir().to_owned();
+            return Err(LaunchError::NotReady { dir, node, waited: READY_TIMEOUT, reason });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until every running node shows the started nodes as up. A link to them can take a moment
+/// longer than their own start. A node that has crashed again meanwhile is not waited for.
+pub async fn wait_until_noticed(cluster: &Cluster, started: &[StartedNode]) {
+    let began = Instant::now();
+    for node in cluster.nodes() {
+        while node.process().is_some_and(|process| !is_paused(process))
+            && began.elapsed() < NOTICE_TIMEOUT
+        {
+            let nodes = status(&node).await.map(|status| status.nodes).unwrap_or_default();
+            let is_up = |name: String| nodes.iter().any(|it| it.name == name && it.state == "up");
+            let mut running = started.iter().filter(|it| it.node.process().is_some());
+            if running.all(|it| is_up(it.node.id.to_string())) {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Waits until new nodes have received the log, and as many of them vote as an odd number allows.
+pub async fn wait_until_voting(cluster: &Cluster) -> Result<(), LaunchError> {
+    let began = Instant::now();
+    let n_nodes = cluster.nodes().len();
+    let n_voters = if n_nodes.is_multiple_of(2) { n_nodes - 1 } else { n_nodes };
+    let Some(first) = cluster.nodes().into_iter().find(|node| node.process().is_some()) else {
+        return Ok(());
+    };
+    while began.elapsed() < VOTING_TIMEOUT {
+        let nodes = status(&first).await?.nodes;
+        if n_voters <= nodes.iter().filter(|node| node.member == "voter").count() {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(LaunchError::NotVoting { waited: VOTING_TIMEOUT })
+}
+
+async fn status(node: &ClusterNode) -> Result<StatusInfo, LaunchError> {
+    let mut config = node.config()?;
+    config.client.timeout = STATUS_TIMEOUT;
+    Ok(NodeClient::new(&config).get("/v1/status").await?)
+}
+
+/// The first check that fails for the instance at this HTTP port. `None` means that it is ready.
+pub async fn failed_check(port: u16) -> Option<CheckInfo> {
+    #[derive(Deserialize)]
+    struct Readiness {
+        checks: Vec<CheckInfo>,
+    }
+
+    let mut connection = Connection::local(port);
+    let detail = match timeout(STATUS_TIMEOUT, connection.get("/readyz?verbose")).await {
+        Ok(Ok(response)) if response.status == 200 => return None,
+        Ok(Ok(response)) => {
+            let checks = serde_json::from_slice(&response.body).map(|it: Readiness| it.checks);
+            if let Some(check) = checks.into_iter().flatten().find(|check| !check.ok) {
+                return Some(check);
+            }
+            format!("/readyz on port {port} answers with status {}", response.status)
+        }
+        Ok(Err(_)) | Err(_) => format!("/readyz on port {port} does not answer"),
+    };
+    Some(CheckInfo { check: "http".to_owned(), ok: false, is_degraded: false, detail })
+}
