@@ -1,4 +1,4 @@
-//! Offline check of a data directory for `log check`, without changing anything.
+//! Offline check of a data directory for `tidings node check`, without changing anything.
 
 use std::fmt;
 
