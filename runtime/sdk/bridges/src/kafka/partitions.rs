@@ -88,6 +88,8 @@ struct Poller<'a> {
     /// When the buffer or a partition became full.
     full_since: Option<Instant>,
     is_paused: bool,
+    /// Whether the last check has found too many unsettled events.
+    is_window_full: bool,
     /// Partitions that another process should get.
     leaving: Option<(TopicPartitionList, HandOver)>,
     /// The consumer gives all partitions back, and leaves the group.
@@ -112,6 +114,7 @@ impl<'a> Poller<'a> {
             buffer: Buffer::default(),
             full_since: None,
             is_paused: false,
+            is_window_full: false,
             leaving: None,
             is_ending: false,
             polled,
@@ -312,13 +315,15 @@ impl<'a> Poller<'a> {
     /// Polls unless too many events are unsettled. Partitions are paused only if that lasts, because a pause
     /// drops prefetched messages, and resuming takes up to a second.
     fn poll_if_room(&mut self) -> Result<(), BrokerError> {
-        let percent = if self.is_paused { 50 } else { 100 };
+        // A pause that only a slow disk has caused must not halve the window.
+        let percent = if self.is_paused && self.is_window_full { 50 } else { 100 };
         let is_full = {
             let partitions = self.feed.partitions();
             let open = partitions.owned().map(|it| partitions.n_open(it));
             let n_open = self.buffer.len() + open.sum::<usize>();
             self.member.reports().n_open.store(n_open, Ordering::Relaxed);
-            self.buffer.is_full() || partitions.window_used(percent).is_some()
+            self.is_window_full = partitions.window_used(percent).is_some();
+            self.buffer.is_full() || self.is_window_full
         };
         self.full_since = is_full.then(|| self.full_since.unwrap_or(self.polled));
         if self.full_since.is_some_and(|since| since.elapsed() < PAUSE_AFTER) {
