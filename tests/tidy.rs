@@ -98,7 +98,7 @@ const NO_ADVICE: [&str; 4] = [
 ];
 
 /// Where clocks may be read. All other code gets the time as an argument.
-const EDGES: [&str; 12] = [
+const EDGES: [&str; 11] = [
     "runtime/sdk/bridges/",
     "runtime/engine/link/",
     "runtime/engine/node/",
@@ -108,7 +108,6 @@ const EDGES: [&str; 12] = [
     "runtime/tools/command/",
     "runtime/tools/devtools/",
     "runtime/tools/cli/",
-    "runtime/storage/store/benches/",
     "runtime/storage/log/src/thread.rs",
     "runtime/storage/log/src/disk/real.rs",
 ];
@@ -152,8 +151,8 @@ fn modules_form_no_cycle() {
 #[test]
 fn crates_use_only_those_below() {
     let (mut wrong, mut n_uses) = (Vec::new(), 0);
-    // The fuzz targets may use every crate.
-    for folder in crate_folders().into_iter().filter(|folder| folder != "tests/fuzz") {
+    // The fuzz targets and the benchmarks may use every crate.
+    for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
         let cores = ["types", "checker", "log", "store", "state", "replica", "core"];
         let below: Vec<_> = match rank {

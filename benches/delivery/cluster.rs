@@ -9,12 +9,12 @@ use tempfile::TempDir;
 use tidings::Event;
 use tidings::api::GroupInfo;
 use tidings_admin::handler_journal::now_us;
+use tidings_benches::{Result, peak_resident_mib};
 use tidings_client::{Connection, JSON, PublishOutcome};
 use tidings_launcher::process::{NodeCommand, NodeProcess};
 use tidings_launcher::temporary::{self, TemporaryNode};
 use tokio::time::sleep;
 
-use crate::Failed;
 use crate::service::{GROUP, Job, OUTAGE, Ordered, Shipped, Success, read_journal};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -34,7 +34,7 @@ struct ClusterNode {
 
 impl Cluster {
     /// Starts nodes with this version of the service, and with the outage of failing jobs.
-    pub(crate) async fn start(n_nodes: usize, version: &str) -> Result<Self, Failed> {
+    pub(crate) async fn start(n_nodes: usize, version: &str) -> Result<Self> {
         // Not the directory for temporary files, which may be in memory.
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
         fs::write(dir.path().join(OUTAGE), "")?;
@@ -50,7 +50,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn spawn(&mut self, id: usize, version: &str) -> Result<(), Failed> {
+    fn spawn(&mut self, id: usize, version: &str) -> Result<()> {
         let log = self.dir().join(format!("n{id}.log"));
         let command = NodeCommand::new(std::env::current_exe()?, ["node", version], log);
         let mut command = self.node(id).setup.configure(command).command()?;
@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     /// Starts a node that is down, and waits until it is ready. Nodes are numbered from 1.
-    pub(crate) async fn revive(&mut self, id: usize, version: &str) -> Result<(), Failed> {
+    pub(crate) async fn revive(&mut self, id: usize, version: &str) -> Result<()> {
         self.spawn(id, version)?;
         let ClusterNode { setup, process } = self.node(id);
         let process = process.as_mut().expect("it was just started");
@@ -73,18 +73,15 @@ impl Cluster {
     }
 
     /// SIGTERM.
-    pub(crate) async fn stop(&mut self, id: usize) -> Result<(), Failed> {
+    pub(crate) async fn stop(&mut self, id: usize) -> Result<()> {
         let mut process = self.node(id).process.take().ok_or("the node is down")?;
         process.stop(PATIENCE).await?.ok_or("the node does not stop")?;
         Ok(())
     }
 
     /// The most resident memory that the process of a node has had, in MiB. Only Linux tells.
-    pub(crate) fn peak_memory_mib(&mut self, id: usize) -> Result<u64, Failed> {
-        let pid = self.node(id).process.as_ref().ok_or("the node is down")?.id();
-        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no VmHWM")?;
-        Ok(line.trim_end_matches("kB").trim().parse::<u64>()? / 1_024)
+    pub(crate) fn peak_memory_mib(&mut self, id: usize) -> Result<u64> {
+        Ok(peak_resident_mib(self.node(id).process.as_ref().ok_or("the node is down")?)? as u64)
     }
 
     fn node(&mut self, id: usize) -> &mut ClusterNode {
@@ -105,7 +102,7 @@ impl Cluster {
     }
 
     /// Publishes up to 1 MiB of jobs together. Returns the time of the acknowledgement.
-    pub(crate) async fn publish(&self, jobs: impl IntoIterator<Item = Job>) -> Result<u64, Failed> {
+    pub(crate) async fn publish(&self, jobs: impl IntoIterator<Item = Job>) -> Result<u64> {
         match publish::<Ordered>(&mut self.client(), jobs).await {
             PublishOutcome::Stored { .. } => Ok(now_us()),
             outcome => Err(format!("publishing ended with {outcome:?}").into()),
@@ -113,12 +110,12 @@ impl Cluster {
     }
 
     /// Lets the node see fast handlers, after which it makes its batches large.
-    pub(crate) async fn warm_up(&self) -> Result<(), Failed> {
+    pub(crate) async fn warm_up(&self) -> Result<()> {
         self.publish((0..2_000).map(|key| Job::new(format!("fast-{key}"), 0))).await?;
         self.wait_until_settled().await
     }
 
-    pub(crate) async fn wait_until_settled(&self) -> Result<(), Failed> {
+    pub(crate) async fn wait_until_settled(&self) -> Result<()> {
         self.wait_for_group("all events to be settled", |group| group.lag == 0).await
     }
 
@@ -126,7 +123,7 @@ impl Cluster {
         &self,
         what: &str,
         is_it: impl Fn(GroupInfo) -> bool,
-    ) -> Result<(), Failed> {
+    ) -> Result<()> {
         let has_happened = async || {
             let answer = self.client().get(&format!("/v1/groups/{GROUP}")).await;
             answer.and_then(|answer| answer.json()).is_ok_and(&is_it)
@@ -135,7 +132,7 @@ impl Cluster {
     }
 
     /// The successes so far whose keys start with this prefix.
-    pub(crate) fn successes(&self, prefix: &str) -> Result<Vec<Success>, Failed> {
+    pub(crate) fn successes(&self, prefix: &str) -> Result<Vec<Success>> {
         let mut all = read_journal(self.dir())?;
         all.retain(|success| success.key.starts_with(prefix));
         Ok(all)
@@ -146,7 +143,7 @@ impl Cluster {
         &self,
         prefix: &str,
         n_wanted: usize,
-    ) -> Result<Vec<Success>, Failed> {
+    ) -> Result<Vec<Success>> {
         let is_complete = async || self.successes(prefix).is_ok_and(|all| n_wanted <= all.len());
         wait_for(&format!("the {prefix} keys"), is_complete).await?;
         self.successes(prefix)
@@ -163,7 +160,7 @@ pub(crate) async fn publish<E: Event>(
     client.publish(&format!("/v1/topics/{}/events", E::TOPIC), true, lines.join("\n")).await
 }
 
-async fn wait_for(what: &str, has_happened: impl AsyncFn() -> bool) -> Result<(), Failed> {
+async fn wait_for(what: &str, has_happened: impl AsyncFn() -> bool) -> Result<()> {
     let began = Instant::now();
     while !has_happened().await {
         if PATIENCE < began.elapsed() {

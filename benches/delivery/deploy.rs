@@ -4,12 +4,13 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tidings_benches::Result;
 use tidings_client::{Connection, PublishOutcome};
 use tokio::time::sleep;
 
+use crate::Figure;
 use crate::cluster::{Cluster, publish};
 use crate::service::{Job, Ordered, Refunded, Shipped};
-use crate::{Failed, Figure};
 
 const N_KEYS: u64 = 100;
 const PUBLISH_EVENTS: u64 = 10;
@@ -19,7 +20,7 @@ const STAGE: Duration = Duration::from_secs(2);
 /// With fewer acknowledged events, a run shows nothing.
 const EVENTS_MIN: usize = 1_000;
 
-pub(crate) async fn run() -> Result<Figure, Failed> {
+pub(crate) async fn run() -> Result<Figure> {
     let mut cluster = Cluster::start(3, "old").await?;
     cluster.stop(1).await?;
     cluster.revive(1, "new").await?;
@@ -54,7 +55,7 @@ pub(crate) async fn run() -> Result<Figure, Failed> {
 
 /// Kills the only node with the new version, then a node with the old version, and then upgrades
 /// the old nodes.
-async fn deploy(cluster: &mut Cluster) -> Result<(), Failed> {
+async fn deploy(cluster: &mut Cluster) -> Result<()> {
     for (id, version) in [(1, "new"), (2, "old"), (3, "new"), (2, "new")] {
         sleep(STAGE).await;
         cluster.kill(id);

@@ -21,7 +21,40 @@ mod tenants;
 use std::pin::Pin;
 use std::process::ExitCode;
 
-type Failed = Box<dyn std::error::Error + Send + Sync>;
+use clap::{Parser, Subcommand};
+use tidings_benches::Result;
+use tidings_command::context::{Context, Global};
+use tidings_command::detached;
+use tidings_devtools::bench;
+
+/// Shows that an event waits only for its own key
+#[derive(Parser)]
+struct Args {
+    /// Run only the workloads whose names start like this
+    prefixes: Vec<String>,
+    /// Cargo adds this flag.
+    #[arg(long = "bench", hide = true)]
+    _is_from_cargo: bool,
+    #[command(subcommand)]
+    role: Option<Role>,
+    #[command(flatten)]
+    global: Global,
+}
+
+/// The roles in which the program starts itself.
+#[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one role")]
+enum Role {
+    /// A node with this version of the service.
+    #[command(hide = true)]
+    Node { version: String },
+    /// `tidings bench`.
+    #[command(hide = true, subcommand)]
+    Bench(bench::Command),
+    /// `tidings attached`, through which `tidings bench` starts further nodes.
+    #[command(hide = true)]
+    Attached(detached::Args),
+}
 
 /// The measurements of a workload.
 struct Figure {
@@ -30,7 +63,7 @@ struct Figure {
     is_met: bool,
 }
 
-type Workload = Pin<Box<dyn Future<Output = Result<Figure, Failed>>>>;
+type Workload = Pin<Box<dyn Future<Output = Result<Figure>>>>;
 
 fn workloads() -> Vec<(&'static str, Workload)> {
     let e2e = |flags, share_min| -> Workload { Box::pin(rate::e2e(flags, share_min)) };
@@ -51,19 +84,23 @@ fn workloads() -> Vec<(&'static str, Workload)> {
     ]
 }
 
-#[tokio::main]
-async fn main() -> Result<ExitCode, Failed> {
-    // Cargo adds `--bench`.
-    let words: Vec<_> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    if let [mode, version] = words.as_slice()
-        && mode == "node"
-    {
-        service::run_node(version).await?;
-        return Ok(ExitCode::SUCCESS);
+fn main() -> Result<ExitCode> {
+    let Args { prefixes, role, global, .. } = Args::parse();
+    let runtime = tokio::runtime::Runtime::new;
+    match role {
+        None => return runtime()?.block_on(run_workloads(&prefixes)),
+        Some(Role::Node { version }) => runtime()?.block_on(service::run_node(&version))?,
+        Some(Role::Bench(command)) => bench::run(&Context::new(global)?, command)?,
+        Some(Role::Attached(args)) => detached::run_attached(args)?,
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn run_workloads(prefixes: &[String]) -> Result<ExitCode> {
     let mut chosen = workloads();
     let names: Vec<_> = chosen.iter().map(|(name, _)| *name).collect();
-    chosen.retain(|(name, _)| words.is_empty() || words.iter().any(|word| name.starts_with(word)));
+    chosen
+        .retain(|(name, _)| prefixes.is_empty() || prefixes.iter().any(|it| name.starts_with(it)));
     if chosen.is_empty() {
         return Err(format!("no such workload; there are {}", names.join(", ")).into());
     }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use tidings_benches::Result;
 use tokio::time::sleep;
 
+use crate::Figure;
 use crate::cluster::Cluster;
 use crate::service::Job;
-use crate::{Failed, Figure};
 
 const WAIT_MAX: Duration = Duration::from_millis(200);
 /// Quiet keys come in rounds, each in one publish.
@@ -15,22 +16,22 @@ const N_ROUNDS: u64 = 20;
 const ROUND_KEYS: u64 = 16;
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) async fn behind_hot_key() -> Result<Figure, Failed> {
+pub(crate) async fn behind_hot_key() -> Result<Figure> {
     behind(vec![Job::new("hot", 3); 3_000]).await
 }
 
-pub(crate) async fn behind_slow_event() -> Result<Figure, Failed> {
+pub(crate) async fn behind_slow_event() -> Result<Figure> {
     behind(vec![Job::new("slow", 10_000)]).await
 }
 
-pub(crate) async fn behind_failing_keys() -> Result<Figure, Failed> {
+pub(crate) async fn behind_failing_keys() -> Result<Figure> {
     let cluster = Cluster::start(1, "old").await?;
     let failing = |key| Job { fails: true, ..Job::new(format!("failing-{key}"), 10) };
     cluster.publish((0..200).map(failing)).await?;
     after_scan(&cluster).await
 }
 
-pub(crate) async fn behind_retrying_key() -> Result<Figure, Failed> {
+pub(crate) async fn behind_retrying_key() -> Result<Figure> {
     let cluster = Cluster::start(1, "old").await?;
     for _ in 0..250 {
         cluster.publish(vec![Job { fails: true, ..Job::new("retrying", 0) }; 2_000]).await?;
@@ -39,14 +40,14 @@ pub(crate) async fn behind_retrying_key() -> Result<Figure, Failed> {
 }
 
 /// The first quiet keys are published together with the trouble, so that they can share its batches.
-async fn behind(trouble: Vec<Job>) -> Result<Figure, Failed> {
+async fn behind(trouble: Vec<Job>) -> Result<Figure> {
     let cluster = Cluster::start(1, "old").await?;
     cluster.warm_up().await?;
     measure(&cluster, trouble).await
 }
 
 /// The backlog has been scanned when an event behind it is handled.
-async fn after_scan(cluster: &Cluster) -> Result<Figure, Failed> {
+async fn after_scan(cluster: &Cluster) -> Result<Figure> {
     cluster.publish([Job::new("last", 0)]).await?;
     let began = Instant::now();
     cluster.wait_for_successes("last", 1).await?;
@@ -55,7 +56,7 @@ async fn after_scan(cluster: &Cluster) -> Result<Figure, Failed> {
     Ok(Figure { seen: format!("{}, after a scan of {scan:.1?}", figure.seen), ..figure })
 }
 
-async fn measure(cluster: &Cluster, mut trouble: Vec<Job>) -> Result<Figure, Failed> {
+async fn measure(cluster: &Cluster, mut trouble: Vec<Job>) -> Result<Figure> {
     let mut acked_us = BTreeMap::new();
     for number in 0..N_ROUNDS {
         let quiet = |key| Job { number, ..Job::new(format!("quiet-{number}-{key}"), 0) };
@@ -78,7 +79,7 @@ pub(crate) async fn longest_wait(
     prefix: &str,
     acked_us: &BTreeMap<u64, u64>,
     n_each: u64,
-) -> Result<Duration, Failed> {
+) -> Result<Duration> {
     let mut longest_us = 0;
     for success in cluster.wait_for_successes(prefix, acked_us.len() * n_each as usize).await? {
         let acked_us = acked_us.get(&success.number).ok_or("an unknown job was handled")?;

@@ -4,24 +4,25 @@ use std::process::Command;
 
 use serde::Deserialize;
 use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
 
+use crate::Figure;
 use crate::cluster::Cluster;
 use crate::service::Job;
-use crate::{Failed, Figure};
 
 fn figure(share: f64, detail: &str, share_min: f64) -> Figure {
     let seen = format!("{:.1} % of the ideal, {detail}", share * 100.0);
     Figure { seen, target: format!("at least {} %", share_min * 100.0), is_met: share_min <= share }
 }
 
-/// Runs `tidings bench e2e` with these flags.
-pub(crate) async fn e2e(flags: &str, share_min: f64) -> Result<Figure, Failed> {
+/// Runs `tidings bench e2e` with these flags, in a process of its own.
+pub(crate) async fn e2e(flags: &str, share_min: f64) -> Result<Figure> {
     #[derive(Deserialize)]
     struct Measured {
         share_of_ideal: f64,
         events_per_s: f64,
     }
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tidings"));
+    let mut command = Command::new(std::env::current_exe()?);
     command.current_dir(env!("CARGO_TARGET_TMPDIR")).args(["bench", "e2e", "-o", "json"]);
     let output = command.args(flags.split(' ')).output()?;
     if !output.status.success() {
@@ -32,7 +33,7 @@ pub(crate) async fn e2e(flags: &str, share_min: f64) -> Result<Figure, Failed> {
 }
 
 /// 64 events of 300 ms arrive together, after fast events. Eight workers need 2.4 s for them.
-pub(crate) async fn burst() -> Result<Figure, Failed> {
+pub(crate) async fn burst() -> Result<Figure> {
     let cluster = Cluster::start(1, "old").await?;
     cluster.warm_up().await?;
     let began_us = now_us();

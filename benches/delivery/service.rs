@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use tidings::prelude::*;
 use tidings_admin::handler_journal::now_us;
-
-use crate::Failed;
+use tidings_benches::Result;
 
 pub(crate) const GROUP: &str = "work";
 /// Events per second that version `limited` allows each tenant.
@@ -107,7 +106,7 @@ impl<const VERSION: u8> Worker<VERSION> {
 
 /// Runs a node in the directory of its cluster. The versions are `old`, `new`, `limited`, and `none`
 /// without the service.
-pub(crate) async fn run_node(version: &str) -> Result<(), Failed> {
+pub(crate) async fn run_node(version: &str) -> Result<()> {
     let journal = Arc::new(File::options().create(true).append(true).open(JOURNAL)?);
     let node = Node::from_env()?;
     let node = match version {
@@ -130,7 +129,7 @@ pub(crate) struct Success {
 }
 
 /// The successes of all nodes so far, in the order in which they ended.
-pub(crate) fn read_journal(dir: &Path) -> Result<Vec<Success>, Failed> {
+pub(crate) fn read_journal(dir: &Path) -> Result<Vec<Success>> {
     let text = fs::read_to_string(dir.join(JOURNAL))?;
     let whole_lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     Ok(whole_lines.map(serde_json::from_str).collect::<Result<_, _>>()?)

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
 use tokio::time::sleep;
 
+use crate::Figure;
 use crate::cluster::Cluster;
 use crate::quiet_keys::longest_wait;
 use crate::service::{Job, TENANT_RATE};
-use crate::{Failed, Figure};
 
 const DEVIATION_MAX: f64 = 0.05;
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -17,7 +18,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
 /// The rate counts from this time after the flood, because a full token bucket allows a burst.
 const BURST_US: u64 = 1_000_000;
 
-pub(crate) async fn run() -> Result<Figure, Failed> {
+pub(crate) async fn run() -> Result<Figure> {
     let cluster = Cluster::start(3, "limited").await?;
     let flood = || (0..2_000).map(|key| Job::new(format!("flood:{key}"), 10));
     let from_us = cluster.publish(flood()).await? + BURST_US;

@@ -26,8 +26,6 @@ mod credential;
 
 mod dead;
 
-mod detached;
-
 mod down;
 
 mod event;
@@ -85,6 +83,7 @@ use std::future::Future;
 
 use clap::Subcommand;
 use tidings_command::context::Context;
+use tidings_command::detached;
 use tidings_command::error::CliError;
 #[cfg(feature = "devtools")]
 use tidings_devtools::{bench, demo, verify};

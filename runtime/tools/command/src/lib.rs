@@ -14,3 +14,5 @@ pub mod progress;
 pub mod context;
 
 pub mod process;
+
+pub mod detached;

@@ -99,6 +99,14 @@ impl Output {
         }
     }
 
+    /// Prints a warning to standard error, in every format, unless `--quiet` is given.
+    pub fn warn(&self, text: &str) {
+        if !self.is_quiet {
+            // A closed standard error does not affect the result.
+            let _ = writeln!(io::stderr().lock(), "warning: {text}");
+        }
+    }
+
     /// Suggests commands that talk to the same node.
     pub fn next(&self, commands: &[&str]) {
         let commands: Vec<_> = commands.iter().map(|command| self.with_flags(command)).collect();

@@ -35,7 +35,13 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun};
 
+pub use crate::bench::counter::sum_counters;
 use crate::bench::ideal::Ideal;
+
+const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
+const UNOPTIMIZED_WARNING: &str = "\
+this build is not optimized, so it is many times slower than a release build
+  help: measure with `cargo run --release --bin tidings -- bench ...`";
 
 /// The benchmarks.
 #[derive(Debug, Subcommand)]
@@ -54,6 +60,9 @@ pub enum Command {
 }
 
 pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
+    if !IS_OPTIMIZED {
+        context.output.warn(UNOPTIMIZED_WARNING);
+    }
     match command {
         Command::Publish(args) => publish::run(context, args),
         Command::E2e(args) => e2e::run(context, args),
@@ -67,6 +76,8 @@ pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
 #[derive(Debug, Serialize)]
 struct BenchResult {
     bench: &'static str,
+    /// Whether a release build has measured. Other figures must not be compared with its figures.
+    optimized: bool,
     events: u64,
     wall_s: f64,
     events_per_s: f64,
@@ -200,6 +211,7 @@ impl Times {
         let (events, wall_s) = (self.0.len(), wall.as_secs_f64());
         BenchResult {
             bench,
+            optimized: IS_OPTIMIZED,
             events,
             wall_s,
             events_per_s: per_second(events, wall_s),

@@ -53,18 +53,27 @@ pub(super) async fn check_sum(
     n_events: u64,
 ) -> Result<(), CliError> {
     let used: BTreeSet<_> = (0..n_events).map(|number| keys.of_event(number)).collect();
-    let read = |&key: &u64| {
-        let publisher = publisher.clone();
-        async move { publisher.state::<Counter>(key).await }
-    };
-    let mut sum = 0;
-    for keys in Vec::from_iter(used).chunks(READS_MAX) {
-        for counter in keys.iter().map(read).collect::<JoinSet<_>>().join_all().await {
-            sum += counter.map_err(|error| failed(error.to_string()))?.unwrap_or_default();
-        }
-    }
+    let sum = sum_counters::<Counter>(publisher, used).await?;
     if sum != n_events {
         return Err(failed(format!("{n_events} events are settled, but the counters have {sum}")));
     }
     Ok(())
+}
+
+/// The sum of the states that the service has for these keys. Fails if a state cannot be read.
+pub async fn sum_counters<S: Stateful<State = u64>>(
+    publisher: &Publisher,
+    keys: impl IntoIterator<Item = u64>,
+) -> Result<u64, CliError> {
+    let read = |&key: &u64| {
+        let publisher = publisher.clone();
+        async move { publisher.state::<S>(key).await }
+    };
+    let mut sum = 0;
+    for keys in Vec::from_iter(keys).chunks(READS_MAX) {
+        for counter in keys.iter().map(read).collect::<JoinSet<_>>().join_all().await {
+            sum += counter.map_err(|error| failed(error.to_string()))?.unwrap_or_default();
+        }
+    }
+    Ok(sum)
 }

@@ -5,10 +5,11 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::{self, Context, stream};
 use futures_util::StreamExt;
+use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
 use tokio::time::sleep;
 
-use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES, now_us};
-use crate::process::Result;
+use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES};
 
 pub(crate) const STREAM: &str = "bench";
 /// A new cluster needs seconds to elect its leader, and a moment until every server knows of a stream.

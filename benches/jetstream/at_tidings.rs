@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
 use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_admin::NodeInternals;
+use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
+use tidings_devtools::bench::sum_counters;
 use tidings_node::instance::Secret;
 use tidings_types::credential::{Credential, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tokio::time::sleep;
 
-use crate::client::{self, Load, Meter, PAYLOAD_BYTES, next_question, now_us};
-use crate::process::Result;
+use crate::client::{self, Load, Meter, PAYLOAD_BYTES, next_question};
 
 const GROUPS: [&str; 12] =
     ["g0", "g1", "g2", "g3", "g4", "g5", "g6", "g7", "g8", "g9", "g10", "g11"];
@@ -79,7 +80,10 @@ pub(crate) async fn node() -> Result<()> {
             "leads" => println!("{}", node.handle().is_leader()),
             "committed" => println!("{}", wait_until_committed(&node).await?),
             question => match question.strip_prefix("sum ") {
-                Some(n_keys) => println!("{}", sum(&node, n_keys.parse()?).await?),
+                Some(n_keys) => {
+                    let keys = 0..n_keys.parse()?;
+                    println!("{}", sum_counters::<Counter>(&node.publisher(), keys).await?);
+                }
                 None => return Ok(()),
             },
         }
@@ -97,13 +101,6 @@ async fn wait_until_committed(node: &Running) -> Result<u64> {
         }
         sleep(Duration::from_millis(1)).await;
     }
-}
-
-async fn sum(node: &Running, n_keys: u32) -> Result<u64> {
-    let publisher = node.publisher();
-    let counters = stream::iter(0..n_keys).map(|key| publisher.state::<Counter>(key));
-    let counters: Vec<Option<u64>> = counters.buffer_unordered(500).try_collect().await?;
-    Ok(counters.into_iter().flatten().sum())
 }
 
 async fn create_credential(node: &Running) -> Result<Secret> {

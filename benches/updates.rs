@@ -1,15 +1,14 @@
 //! The store alone on a real disk: a load, random updates with reads, a queue, and a start after a kill.
 //!
-//! `cargo bench -p tidings-store -- [ROWS [UPDATES [ROW_BYTES]]]`. The files are in the temporary directory.
+//! `cargo bench -p tidings-benches --bench updates -- [ROWS [UPDATES [ROW_BYTES]]]`. The files are in the temporary directory.
 #![expect(clippy::print_stdout, reason = "the figures are the result")]
-#![expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 
-use std::error::Error;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tidings_benches::Result;
 use tidings_log::page_file::STORE_PATH;
 use tidings_log::{Identity, LogOptions, RealDisk};
 use tidings_store::{Store, StoreError};
@@ -23,8 +22,6 @@ const STATE: Table = Table::State(GroupId::new(1));
 const TIMERS: Table = Table::Timers(GroupId::new(1));
 const ENTRY_ROWS: u64 = 100;
 
-type Outcome = Result<(), Box<dyn Error>>;
-
 /// Applies entries and flushes on another thread, as a replica does.
 struct Driver {
     store: Store,
@@ -34,7 +31,7 @@ struct Driver {
 }
 
 impl Driver {
-    fn apply(&mut self, writes: &[StoreWrite]) -> Outcome {
+    fn apply(&mut self, writes: &[StoreWrite]) -> Result<()> {
         let began = Instant::now();
         self.index = self.index.next();
         self.store.apply((self.index, Term::new(1)), writes);
@@ -51,7 +48,7 @@ impl Driver {
         Ok(())
     }
 
-    fn wait(&mut self) -> Outcome {
+    fn wait(&mut self) -> Result<()> {
         let Some(flush) = self.flush.take() else { return Ok(()) };
         Ok(flush.join().map_err(|_| "a flush has panicked")??)
     }
@@ -60,8 +57,8 @@ impl Driver {
     fn measure(
         &mut self,
         (name, n_rows): (&str, u64),
-        mut step: impl FnMut(&mut Self, u64) -> Outcome,
-    ) -> Outcome {
+        mut step: impl FnMut(&mut Self, u64) -> Result<()>,
+    ) -> Result<()> {
         let began = Instant::now();
         (0..n_rows).step_by(ENTRY_ROWS as usize).try_for_each(|first| step(self, first))?;
         self.wait()?;
@@ -82,7 +79,7 @@ fn timer_key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-fn main() -> Outcome {
+fn main() -> Result<()> {
     let mut sizes = std::env::args().filter_map(|argument| argument.parse().ok());
     let [n_rows, n_updates, row_bytes] =
         [2_000_000, 500_000, 1_024].map(|it| sizes.next().unwrap_or(it));

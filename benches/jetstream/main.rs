@@ -1,7 +1,7 @@
 //! Compares tidings with NATS JetStream, with servers, publisher and consumers as separate processes.
 //!
 //! ```text
-//! cargo run --release -p tidings-bridges --features nats --example jetstream -- compare [NODES] | counter | fleet
+//! cargo bench -p tidings-benches --features nats --bench jetstream -- compare [NODES] | counter | fleet
 //! ```
 //!
 //! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
@@ -22,8 +22,11 @@ mod servers;
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::client::{Load, now_us};
-use crate::process::{Line, Process, Result, first_line_of_any};
+use tidings_admin::handler_journal::now_us;
+use tidings_benches::{Result, cpu_time, resident_mib};
+
+use crate::client::Load;
+use crate::process::{Line, first_line_of_any};
 use crate::servers::{Servers, System};
 
 const N_RUNS: usize = 3;
@@ -37,11 +40,12 @@ const N_INSTANCES: usize = 10;
 const IDLE_FOR: Duration = Duration::from_secs(10);
 
 fn main() -> Result<()> {
-    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    // Cargo adds `--bench`.
+    let arguments: Vec<_> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
     let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
     let runtime = tokio::runtime::Runtime::new;
     match *arguments {
-        ["compare"] => [1, 3].into_iter().try_for_each(compare),
+        [] | ["compare"] => [1, 3].into_iter().try_for_each(compare),
         ["compare", n_nodes] => compare(n_nodes.parse()?),
         ["counter"] => counter(),
         ["fleet"] => fleet(),
@@ -78,7 +82,7 @@ struct Figures {
 /// A row of the table: its name, its load, its number of groups, and its figure.
 type Row = (&'static str, Load, usize, fn(Figures) -> f64);
 
-fn compare(n_nodes: usize) -> Result<()> {
+fn compare(n_nodes: u16) -> Result<()> {
     let rows: [Row; 4] = [
         ("publish, events/s", THROUGHPUT, 0, |it| it.events_per_s),
         ("end to end, events/s", THROUGHPUT, N_GROUPS, |it| it.events_per_s),
@@ -104,8 +108,7 @@ fn compare(n_nodes: usize) -> Result<()> {
 fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
     let consumers = (0..n_groups).map(|group| servers.consumer(group, load.n_events));
     let consumers = consumers.collect::<Result<Vec<_>>>()?;
-    let idle_consumer_mib =
-        consumers.first().map(Process::resident_mib).transpose()?.unwrap_or_default();
+    let idle_consumer_mib = consumers.first().map_or(Ok(0.0), |it| resident_mib(&it.child))?;
     let mut publisher = servers.publisher(load)?;
     let [began_us, mut ended_us] = publisher.ask("go")?.numbers()?;
     let mut p99_us = 0;
@@ -185,10 +188,10 @@ fn fleet() -> Result<()> {
     let services = (0..N_SERVICES).map(service).collect::<Result<Vec<_>>>()?;
     let mut publisher = servers.publisher(ONE_EVENT)?;
     let leader = servers.take_leader()?;
-    let cpu_before = leader.cpu_time()?;
+    let cpu_before = cpu_time(&leader.child)?;
     sleep(IDLE_FOR);
-    let percent = 100.0 * (leader.cpu_time()? - cpu_before).div_duration_f64(IDLE_FOR);
-    let mib = leader.resident_mib()?;
+    let percent = 100.0 * (cpu_time(&leader.child)? - cpu_before).div_duration_f64(IDLE_FOR);
+    let mib = resident_mib(&leader.child)?;
     println!(
         "{N_SERVICES} services with {N_INSTANCES} instances each, idle: the leader uses {percent:.1} % of a core and {mib:.0} MiB"
     );

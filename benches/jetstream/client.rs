@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::str::FromStr;
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{fmt, io};
 
+use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
-
-use crate::process::Result;
 
 pub(crate) const PAYLOAD_BYTES: usize = 256;
 pub(crate) const OUTSTANDING_MAX: usize = 1_000;
@@ -51,11 +51,6 @@ impl FromStr for Load {
             per_second: rate.map(str::parse).transpose()?,
         })
     }
-}
-
-/// The wall time in microseconds, which all processes of a machine share.
-pub(crate) fn now_us() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
 }
 
 /// The next line of the process that has started this one; empty at its end.

@@ -11,10 +11,11 @@ use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::kv::{self, Store, UpdateErrorKind};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use tidings_admin::handler_journal::now_us;
+use tidings_benches::Result;
 
 use crate::at_nats::{STREAM, connect, retry};
-use crate::client::{Load, next_question, now_us};
-use crate::process::Result;
+use crate::client::{Load, next_question};
 
 const BATCH_MAX: usize = 2_000;
 

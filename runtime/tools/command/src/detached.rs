@@ -1,6 +1,6 @@
 //! `tidings detached` and `attached`: become a program that outlives its parent, or ends with it.
 //!
-//! Only `up` and `verify` start them.
+//! Only the launcher starts them.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -9,22 +9,22 @@ use std::process::Command;
 #[cfg(target_os = "linux")]
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-use tidings_command::error::CliError;
+use crate::error::CliError;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {
+pub struct Args {
     #[arg(last = true, required = true)]
     program: Vec<String>,
 }
 
 /// Returns only if the program cannot be started.
-pub(crate) fn run(args: Args) -> Result<(), CliError> {
+pub fn run(args: Args) -> Result<(), CliError> {
     // A session of its own has no terminal, so closing a terminal cannot end the program.
     become_program(args, rustix::process::setsid().map(drop))
 }
 
 /// As [`run`], for a program that must not outlive its parent.
-pub(crate) fn run_attached(args: Args) -> Result<(), CliError> {
+pub fn run_attached(args: Args) -> Result<(), CliError> {
     #[cfg(target_os = "linux")]
     let is_attached = set_parent_process_death_signal(Some(Signal::KILL));
     // macOS has no such signal. There, the program outlives a parent that gets SIGKILL.

@@ -1,13 +1,13 @@
 //! Fills a broker, and checks the output of bridges. For `tests/accept/brokers.rs`.
 //!
 //! ```text
-//! broker_load fill URL PLACE N      publishes N numbered messages with 500 keys
-//! broker_load fill URL PLACE N S    the same, spread over S seconds
-//! broker_load write URL PLACE N     the same as fill, with the headers that a bridge writes
-//! broker_load check URL PLACE N     reads them all, and prints what is missing, repeated or out of order
-//! broker_load large URL PLACE N     publishes N messages that are too large for an event
-//! broker_load speed URL PLACE N     how fast the client alone reads them, and acknowledges each (Kafka: no commits)
-//! broker_load properties SCHEME     prints whether the broker replays and deduplicates, as 0 or 1
+//! broker-load fill URL PLACE N      publishes N numbered messages with 500 keys
+//! broker-load fill URL PLACE N S    the same, spread over S seconds
+//! broker-load write URL PLACE N     the same as fill, with the headers that a bridge writes
+//! broker-load check URL PLACE N     reads them all, and prints what is missing, repeated or out of order
+//! broker-load large URL PLACE N     publishes N messages that are too large for an event
+//! broker-load speed URL PLACE N     how fast the client alone reads them, and acknowledges each (Kafka: no commits)
+//! broker-load properties SCHEME     prints whether the broker replays and deduplicates, as 0 or 1
 //! ```
 //!
 //! PLACE is a stream of NATS, a topic of Kafka, or an exchange of RabbitMQ with a queue of this name.
@@ -75,7 +75,7 @@ async fn main() -> Result<()> {
         return Ok(());
     }
     let [command, url, place, n_messages, ref rest @ ..] = args[..] else {
-        return Err("usage: broker_load fill|write|large|check|speed URL PLACE N [S]".into());
+        return Err("usage: broker-load fill|write|large|check|speed URL PLACE N [S]".into());
     };
     let n_messages = n_messages.parse()?;
     let time = Duration::from_secs(rest.first().unwrap_or(&"0").parse()?);
