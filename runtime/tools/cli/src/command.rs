@@ -18,6 +18,8 @@ mod bridge;
 
 mod certs;
 
+mod completions;
+
 mod config;
 
 mod consume;
@@ -43,13 +45,13 @@ mod instance;
 
 mod kill;
 
-mod log;
-
 mod logs;
 
 mod ps;
 
 mod recover;
+
+mod node_check;
 
 mod node;
 
@@ -81,14 +83,49 @@ mod up;
 
 use std::future::Future;
 
-use clap::Subcommand;
-use tidings_command::context::Context;
+use clap::{CommandFactory, Parser, Subcommand};
+use tidings_command::context::{Context, Global};
 use tidings_command::detached;
 use tidings_command::error::CliError;
 #[cfg(feature = "devtools")]
 use tidings_devtools::{bench, demo, verify};
 
-/// All subcommands.
+use crate::help;
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0   ok
+  1   failed
+  2   bad usage
+  3   the answer is no (status --until-healthy, node safe-to-stop)
+  4   timeout, or the outcome is unknown
+  78  the configuration or the data directory cannot be used";
+
+/// Event-driven microservices as supervised actors on one durable log.
+#[derive(Debug, Parser)]
+#[command(name = "tidings", version, propagate_version = true, max_term_width = 100)]
+#[command(after_help = EXIT_CODES)]
+pub(crate) struct Tidings {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// The whole command line, from which the parser, the help and the completions are made.
+pub(crate) fn definition() -> clap::Command {
+    help::with_sections(with_list_aliases(Tidings::command()))
+}
+
+/// Lets `list` stand for every `ls`.
+fn with_list_aliases(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "ls" => command.visible_alias("list"),
+        _ => command.mut_subcommands(with_list_aliases),
+    }
+}
+
+/// All subcommands. `help.rs` sorts them into sections.
 #[derive(Debug, Subcommand)]
 #[allow(clippy::large_enum_variant, reason = "a process has one command")]
 pub(crate) enum Command {
@@ -136,10 +173,10 @@ pub(crate) enum Command {
     /// Consumer groups: list, show, pause, seek
     #[command(subcommand, visible_alias = "g")]
     Group(group::Command),
-    /// Services of a node, with their workers and tasks
+    /// Services with their workers and tasks: show the tree, restart
     #[command(subcommand, visible_alias = "s")]
     Service(service::Command),
-    /// Nodes of the cluster: list, add, replace, drain, remove, recover
+    /// Nodes of the cluster: list, add, replace, drain, remove, check, recover
     #[command(subcommand, visible_alias = "n")]
     Node(node::Command),
     /// Service instances, which run services and store no events: list
@@ -162,7 +199,7 @@ pub(crate) enum Command {
     Scheduled(scheduled::Command),
     Backup(backup::Args),
     Restore(restore::Args),
-    /// Show node status
+    /// Show the health of the cluster, and what to do about its problems
     Status(status::Args),
     #[cfg(feature = "devtools")]
     Verify(verify::Args),
@@ -177,12 +214,13 @@ pub(crate) enum Command {
     /// Node certificates: create, show
     #[command(subcommand)]
     Certs(certs::Command),
-    /// Check the log of a stopped node
-    #[command(subcommand)]
-    Log(log::Command),
+    /// The former name of `node check`
+    #[command(subcommand, hide = true)]
+    Log(node_check::FormerName),
     /// Configuration: show settings, print the reference
     #[command(subcommand)]
     Config(config::Command),
+    Completions(completions::Args),
 }
 
 impl Command {
@@ -228,8 +266,9 @@ impl Command {
             #[cfg(feature = "devtools")]
             Self::Bench(command) => bench::run(context, command),
             Self::Certs(command) => certs::run(context, command),
-            Self::Log(command) => log::run(context, command),
+            Self::Log(node_check::FormerName::Check(args)) => node_check::run(context, args),
             Self::Config(command) => config::run(context, command),
+            Self::Completions(args) => completions::run(context, &args, definition()),
         }
     }
 }
@@ -238,4 +277,50 @@ impl Command {
 fn wait_for(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(command)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    /// Some mistakes in the arguments, such as two flags with one name, show only at run time. clap
+    /// can check the whole tree.
+    #[test]
+    fn command_tree_is_sound() {
+        definition().debug_assert();
+    }
+
+    /// The help separates a command's own flags from global ones, and lists the exit codes.
+    #[test]
+    fn help_sets_global_flags_apart_and_tells_the_exit_codes() {
+        let help = definition().render_long_help().to_string();
+        let (_, global) = help.split_once("\nGlobal options:").unwrap();
+        for flag in ["--server", "--token-file", "--timeout", "--config", "--output", "--quiet"] {
+            assert!(global.contains(flag), "{flag} is not in\n{global}");
+        }
+        for code in ["0", "1", "2", "3", "4", "78"] {
+            assert!(help.contains(&format!("\n  {code} ")), "{code} is not in\n{help}");
+        }
+    }
+
+    fn parse(line: &str) -> Command {
+        let matches = definition().try_get_matches_from(line.split(' ')).unwrap();
+        Tidings::from_arg_matches(&matches).unwrap().command
+    }
+
+    #[test]
+    fn list_stands_for_ls() {
+        for line in ["tidings group ls", "tidings schema ls", "tidings backup ls dir"] {
+            let (short, long) = (parse(line), parse(&line.replace(" ls", " list")));
+            assert_eq!(format!("{short:?}"), format!("{long:?}"));
+        }
+    }
+
+    #[test]
+    fn node_check_keeps_its_former_name() {
+        assert!(matches!(parse("tidings node check dir"), Command::Node(node::Command::Check(_))));
+        assert!(matches!(parse("tidings log check dir"), Command::Log(_)));
+    }
 }

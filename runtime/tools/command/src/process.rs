@@ -93,7 +93,7 @@ pub fn not_started(error: Error) -> CliError {
         Error::Start(StartError::Open(_) | StartError::Replica(_)) => (
             ConfigError::EXIT,
             "T0108",
-            "run `tidings log check DIR`, or choose another directory with --data",
+            "run `tidings node check DIR`, or choose another directory with --data",
         ),
         Error::Start(StartError::NoClusterSettings { .. }) => (
             ConfigError::EXIT,

@@ -112,7 +112,7 @@ async fn demo(context: &Context, args: Args, config: Config) -> Result<(), CliEr
     let result = finish(output, &place, &before, counts, was_ended).await;
     running.stop().await;
     let check =
-        format!("tidings log check {}", shell_quote(&config.node.data_dir.to_string_lossy()));
+        format!("tidings node check {}", shell_quote(&config.node.data_dir.to_string_lossy()));
     output.next_here(&["tidings demo", &check]);
     result
 }

@@ -15,11 +15,12 @@ use crate::command::group_text::state_limit;
 pub(crate) struct Args {
     /// Name of the group
     group: String,
-    /// From this size on, events wait if they make a state larger: a size such as 10GiB, or `default` for only
-    /// the share of the disk
+    /// From this size on, events wait if they make a state larger: a size of at least 1MiB, or `default` for
+    /// only the share of the disk
     #[arg(long, group = "limits", value_name = "SIZE")]
     state_bytes: Option<String>,
-    /// From this size on, events wait instead of becoming dead letters: a size, or `default` for 4GiB
+    /// From this size on, events wait instead of becoming dead letters: a size of at least 1MiB, or
+    /// `default` for 4GiB
     #[arg(long, group = "limits", value_name = "SIZE")]
     dead_letter_bytes: Option<String>,
 }

@@ -17,7 +17,7 @@ use tidings_launcher::node_lock::is_paused;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::ClusterFlags;
-use crate::command::recover;
+use crate::command::{node_check, recover};
 
 /// How long a new node may take to receive the log before it can replace another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
@@ -58,6 +58,7 @@ pub(crate) enum Command {
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<NodeId>,
     },
+    Check(node_check::Args),
     Recover(recover::Args),
     /// Let a node finish its events and hand over its work, before it is stopped
     Drain {
@@ -91,6 +92,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Remove { nodes } => remove(context, &nodes, None).await,
         Command::Replace { node, with } => remove(context, &[node], Some(with)).await,
         Command::ContinueWithout { nodes } => continue_without(context, &nodes).await,
+        Command::Check(args) => node_check::run(context, args),
         Command::Recover(args) => recover::run(context, args),
         Command::Drain { node } => {
             let server = context.client()?;

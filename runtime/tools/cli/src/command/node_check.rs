@@ -1,4 +1,4 @@
-//! `tidings log`: reads the log and the store of a stopped node without changing it.
+//! `tidings node check`: reads the log and the store of a stopped node without changing it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,14 +13,18 @@ use tidings_log::RealDisk;
 use tidings_log::check::{Diagnosis, LogReport, SegmentReport, check};
 use tidings_replica::check_directory;
 
+/// Check whether a node can start with this data directory; the node must be stopped
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Data directory of the node; by default the configured one
+    #[arg(value_name = "DIR")]
+    dir: Option<PathBuf>,
+}
+
+/// `tidings log check`, which scripts may still use.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Check whether a node can start with this data directory; the node must be stopped
-    Check {
-        /// Data directory of the node; by default the configured one
-        #[arg(value_name = "DIR")]
-        dir: Option<PathBuf>,
-    },
+pub(crate) enum FormerName {
+    Check(Args),
 }
 
 #[derive(Serialize)]
@@ -53,9 +57,8 @@ struct Segment {
 }
 
 /// Runs the command.
-pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let Command::Check { dir } = command;
-    let dir = match dir {
+pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let dir = match args.dir {
         Some(dir) => dir,
         None => context.load()?.config.node.data_dir,
     };
