@@ -10,11 +10,15 @@
 //! | [`Reports`] | reads the facts that the node knows about itself |
 //! | [`Control`] | drains the node, restarts services, changes members, and reaches other nodes |
 
+pub mod control;
 mod credentials;
-
 mod instance;
+pub mod keyed_state;
 mod liveness;
-
+pub mod progress;
+pub mod publish;
+pub mod reader;
+pub mod reports;
 mod schemas;
 
 use std::fmt;
@@ -39,21 +43,21 @@ use tidings_types::seam::{SplitMix, millis};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-use crate::call::{call, call_within};
-use crate::command_client::CommandClient;
-use crate::control::Control;
 use crate::error::{CallError, CommandError};
-use crate::instance_question::{KeyQuery, Question};
-use crate::keyed_state::{KeyReading, ReadStateError, unavailable};
-use crate::messages::ToPubSub;
-use crate::peer_message::{PeerReply, PeerRequest};
-use crate::progress::{Progress, is_settled};
-use crate::publish::RawPublisher;
-use crate::reader::EventReader;
-use crate::reports::Reports;
-use crate::service_registry::ServiceState;
+use crate::handle::control::Control;
+use crate::handle::keyed_state::{KeyReading, ReadStateError, unavailable};
+use crate::handle::progress::{Progress, is_settled};
+use crate::handle::publish::RawPublisher;
+use crate::handle::reader::EventReader;
+use crate::handle::reports::Reports;
+use crate::messages::call::{call, call_within};
+use crate::messages::command_client::CommandClient;
+use crate::messages::instance_question::{KeyQuery, Question};
+use crate::messages::peer_message::{PeerReply, PeerRequest};
+use crate::messages::to_pubsub::ToPubSub;
+use crate::shared::service_registry::ServiceState;
+use crate::shared::topic_store::TopicStore;
 use crate::shared::{RequestHandler, Shared};
-use crate::topic_store::TopicStore;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a node with a full disk waits until it has caught up.

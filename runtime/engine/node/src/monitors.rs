@@ -1,4 +1,9 @@
-//! The tasks that watch over a node beside its actors: for blocked handlers, poison events and damage.
+//! The tasks that run beside the actors: they watch for blocked threads, poison events and damage, and send heartbeats.
+
+pub(crate) mod blocked_handlers;
+pub(crate) mod heartbeat;
+pub(crate) mod scrub;
+pub(crate) mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,11 +17,11 @@ use tidings_types::name::GroupName;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::blocked_services::GracePeriod;
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::instance_question::Question;
-use crate::peer_message::PeerRequest;
+use crate::messages::instance_question::Question;
+use crate::messages::peer_message::PeerRequest;
+use crate::shared::blocked_services::GracePeriod;
 
 /// How often the process decides whether to leave or join groups.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,24 +1,10 @@
-//! Services in this process: their description, and the actors that run them.
-
-pub(crate) mod blocked_handlers;
-
-pub(crate) mod policy;
+//! A service as the node sees it: its description, its policies, and the events that its handlers take.
 
 mod event_source;
-
-pub(crate) mod worker_events;
-
+pub mod headers;
+pub(crate) mod policy;
 pub(crate) mod spec;
-
-pub(crate) mod worker;
-
-pub(crate) mod task;
-
-pub(crate) mod child;
-
-pub(crate) mod supervisor_context;
-
-pub(crate) mod supervisor;
+pub(crate) mod worker_events;
 
 pub use event_source::EventSource;
 pub use policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};

@@ -1,5 +1,23 @@
 //! State shared by the actors and handles of a node: identity, clock, disk, tables and metrics.
 
+pub(crate) mod backlogs;
+pub(crate) mod blocked_services;
+pub mod bridge_status;
+pub(crate) mod credentials;
+pub(crate) mod decode_failures;
+pub(crate) mod group_table;
+pub(crate) mod keyed_semaphore;
+pub(crate) mod member_lease;
+pub(crate) mod running_file;
+pub(crate) mod schema_table;
+pub mod service_failure;
+pub(crate) mod service_registry;
+pub mod shares;
+pub(crate) mod shortages;
+pub mod topic_store;
+pub(crate) mod topics;
+pub mod turns;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -22,31 +40,31 @@ use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::backlogs::Backlogs;
-use crate::blocked_services::Blockage;
-use crate::bridge_status::BridgeStatus;
-use crate::clock_agreement::ClockStatus;
-use crate::cluster_time::ClusterTime;
-use crate::credentials::CredentialTable;
-use crate::decode_failures::DecodeFailures;
-use crate::group_table::GroupTable;
-use crate::instance_links::InstanceLinks;
-use crate::instance_question::LastError;
-use crate::keyed_semaphore::KeyedSemaphore;
-use crate::metrics::Metrics;
-use crate::observer::Observer;
-use crate::peer_message::PeerMessage;
-use crate::running_file::RunningFile;
-use crate::schema_table::SchemaTable;
-use crate::service_failure::ServiceFailure;
-use crate::service_registry::{ServiceRegistry, ServiceState};
-use crate::shares::Shares;
-use crate::shortages::Shortages;
-use crate::topic_store::TopicStore;
-use crate::topics::TopicTable;
-use crate::turns::Turns;
-use crate::uplink::Uplink;
-use crate::worker_lease::WorkerLease;
+use crate::messages::instance_links::InstanceLinks;
+use crate::messages::instance_question::LastError;
+use crate::messages::peer_message::PeerMessage;
+use crate::messages::uplink::Uplink;
+use crate::shared::backlogs::Backlogs;
+use crate::shared::blocked_services::Blockage;
+use crate::shared::bridge_status::BridgeStatus;
+use crate::shared::credentials::CredentialTable;
+use crate::shared::decode_failures::DecodeFailures;
+use crate::shared::group_table::GroupTable;
+use crate::shared::keyed_semaphore::KeyedSemaphore;
+use crate::shared::member_lease::WorkerLease;
+use crate::shared::running_file::RunningFile;
+use crate::shared::schema_table::SchemaTable;
+use crate::shared::service_failure::ServiceFailure;
+use crate::shared::service_registry::{ServiceRegistry, ServiceState};
+use crate::shared::shares::Shares;
+use crate::shared::shortages::Shortages;
+use crate::shared::topic_store::TopicStore;
+use crate::shared::topics::TopicTable;
+use crate::shared::turns::Turns;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::observer::Observer;
+use crate::time::clock_agreement::ClockStatus;
+use crate::time::cluster_time::ClusterTime;
 
 pub(crate) struct Shared {
     pub(crate) identity: Identity,

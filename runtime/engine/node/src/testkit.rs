@@ -23,16 +23,16 @@ use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
-use crate::clock::RuntimeClock;
-use crate::clock_agreement::difference_ms;
+use crate::actors::pubsub::log_writer::LogWriter;
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::log_writer::LogWriter;
-use crate::node::{StartError, check_services};
-use crate::observer::Observer;
-use crate::running_file::RunningFile;
+use crate::lifecycle::node::{StartError, check_services};
+use crate::lifecycle::wiring::{NodeActors, NodeParts, ReplicaStart, wire};
 use crate::service::spec::ServiceSpec;
-use crate::wiring::{NodeActors, NodeParts, ReplicaStart, wire};
+use crate::shared::running_file::RunningFile;
+use crate::telemetry::observer::Observer;
+use crate::time::clock::RuntimeClock;
+use crate::time::clock_agreement::difference_ms;
 
 pub use instance::TestInstanceCore;
 pub use network::TestNetwork;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_api::{BridgeInfo, CheckInfo, GroupInfo};
-use tidings_node::bridge_status::bridge_group;
 use tidings_node::error::CallError;
+use tidings_node::shared::bridge_status::bridge_group;
 use tidings_types::name::GroupName;
 
 use crate::admin::Admin;

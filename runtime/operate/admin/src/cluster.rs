@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidings_api::{InstanceInfo, NodeInfo, time_text};
 use tidings_link::LinkInfo;
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::reports::NodeReport;
+use tidings_node::handle::reports::NodeReport;
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
 use tidings_types::id::NodeId;
 use tidings_types::seam::millis;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_api::{BridgeInfo, OverviewInfo};
-use tidings_node::bridge_status::bridge_name;
-use tidings_node::reports::NodeReport;
+use tidings_node::handle::reports::NodeReport;
+use tidings_node::shared::bridge_status::bridge_name;
 use tidings_state::StateMachine;
 use tidings_types::name::{GroupName, TopicSource};
 use tokio::time::timeout;

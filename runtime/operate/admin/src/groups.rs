@@ -9,7 +9,7 @@ use tidings_api::{
     UnreadableStateInfo, WaitReason, printable, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::reader::FORGET_SEARCH_BYTES;
+use tidings_node::handle::reader::FORGET_SEARCH_BYTES;
 use tidings_state::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;

@@ -12,10 +12,10 @@ use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::{Restart, Strategy};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_log::MemoryDisk;
-use tidings_node::bridge_status::{BridgeStatus, bridge_group};
 use tidings_node::service::{
     Handler, HandlerPolicy, NewTask, OnMaxAttempts, ServiceSpec, TaskSpec, WorkerEvents,
 };
+use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_node::testkit::{TestCore, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;

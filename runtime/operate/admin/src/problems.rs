@@ -11,7 +11,7 @@ use std::fmt;
 use tidings_api::{
     BacklogInfo, BridgeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo,
 };
-use tidings_node::bridge_status::bridge_group;
+use tidings_node::shared::bridge_status::bridge_group;
 
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;

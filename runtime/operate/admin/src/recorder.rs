@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_core::{Note, Notice, PauseReason};
-use tidings_node::observer::{IncidentKind, Observer};
+use tidings_node::telemetry::observer::{IncidentKind, Observer};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::layout::acks::FailureClass;

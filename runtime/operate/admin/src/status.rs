@@ -10,8 +10,8 @@ use tidings_api::{
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
 use tidings_node::error::CallError;
-use tidings_node::observer::IncidentKind;
-use tidings_node::reports::{BlockedThreads, NodeReport};
+use tidings_node::handle::reports::{BlockedThreads, NodeReport};
+use tidings_node::telemetry::observer::IncidentKind;
 use tidings_replica::Replica;
 use tidings_state::{GroupView, LossRecord, StateMachine, TopicView};
 use tidings_types::seam::millis;

@@ -11,7 +11,7 @@ use tidings_api::{
     NodeWorkersInfo, time_text,
 };
 use tidings_log::DiskSpace;
-use tidings_node::reports::ServiceSummary;
+use tidings_node::handle::reports::ServiceSummary;
 use tidings_replica::{MemberStatus, Role};
 use tidings_types::id::NodeId;
 

@@ -13,8 +13,8 @@ use std::net::IpAddr;
 use axum::http::{HeaderMap, Method, header};
 use subtle::ConstantTimeEq;
 use tidings_node::handle::NodeHandle;
-use tidings_node::instance::Secret;
-use tidings_node::leases::LeaseId;
+use tidings_node::http_consumers::LeaseId;
+use tidings_node::lifecycle::instance::Secret;
 
 use crate::caller::{Action, Caller};
 use crate::error_codes;

@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
-use tidings_node::leases::Leases;
-use tidings_node::publish::RawPublisher;
+use tidings_node::handle::publish::RawPublisher;
+use tidings_node::http_consumers::Leases;
 use tidings_types::share::Share;
 
 use crate::body::{BodyBudget, RequestBody};

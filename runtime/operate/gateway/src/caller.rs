@@ -4,7 +4,7 @@ use axum::http::Extensions;
 use tidings_core::error::PublishError;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::instance::Secret;
+use tidings_node::lifecycle::instance::Secret;
 use tidings_types::credential::Forbidden;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::share::{Share, ShareExceeded};
@@ -64,7 +64,7 @@ impl Caller {
         }
     }
 
-    /// Cancels work that takes [turns](tidings_node::turns) with the caller's credential, or after [`CHECK_TIMEOUT`].
+    /// Cancels work that takes [turns](tidings_node::shared::turns) with the caller's credential, or after [`CHECK_TIMEOUT`].
     pub(crate) async fn within_time_limit<T>(
         &self,
         node: &NodeHandle,

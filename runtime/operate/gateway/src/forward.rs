@@ -17,8 +17,8 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
 use tidings_node::error::CommandError;
-use tidings_node::instance::Secret;
-use tidings_node::leases::{LeaseError, LeaseId};
+use tidings_node::http_consumers::{LeaseError, LeaseId};
+use tidings_node::lifecycle::instance::Secret;
 use tidings_types::codec::{decode, encode};
 
 use crate::api::Api;

@@ -11,7 +11,7 @@ use tidings_admin::error::{
 use tidings_api::FieldError;
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
-use tidings_node::leases::LeaseError;
+use tidings_node::http_consumers::LeaseError;
 use tidings_schema::Refusal;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;

@@ -19,8 +19,8 @@ use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
 use tidings_node::handle::NodeHandle;
-use tidings_node::leases::Leases;
-use tidings_node::spans::Parent;
+use tidings_node::http_consumers::Leases;
+use tidings_node::telemetry::spans::Parent;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;

@@ -9,7 +9,7 @@ use thiserror::Error;
 use tidings_api::BridgeInfo;
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
-use tidings_node::bridge_status::{BridgeStatus, bridge_group};
+use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
 use tidings_types::backoff;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;

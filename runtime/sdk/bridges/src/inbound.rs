@@ -17,7 +17,7 @@ use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::publish::RawPublisher;
+use tidings_node::handle::publish::RawPublisher;
 use tidings_node::service::{ServiceSpec, TaskSpec};
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;

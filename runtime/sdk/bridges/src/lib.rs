@@ -49,7 +49,7 @@ use std::mem;
 
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
-use tidings_node::node::Extensible;
+use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
 pub use crate::properties::BrokerProperties;

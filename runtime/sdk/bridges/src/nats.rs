@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use tidings_cloudevents::Binding;
-use tidings_node::bridge_status::BridgeStatus;
+use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;

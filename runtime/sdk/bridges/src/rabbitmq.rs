@@ -29,7 +29,7 @@ use lapin::{
 };
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
-use tidings_node::bridge_status::BridgeStatus;
+use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 

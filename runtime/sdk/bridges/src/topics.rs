@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig};
-use tidings_node::node::{Extensible, NodeOptions};
+use tidings_node::lifecycle::node::{Extensible, NodeOptions};
 use tidings_node::service::ServiceSpec;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -141,7 +141,7 @@ fn bridge_name(topic: &str) -> String {
 
 /// The group that sends the events that handlers emit to a topic.
 fn bridge_of(topic: &str) -> GroupName {
-    let group = tidings_node::bridge_status::bridge_group(&bridge_name(topic));
+    let group = tidings_node::shared::bridge_status::bridge_group(&bridge_name(topic));
     GroupName::new(group).expect("a topic has room for this")
 }
 

@@ -16,7 +16,7 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
 use crate::publish::Publisher;
-use tidings_node::headers;
+use tidings_node::service::headers;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///

@@ -14,7 +14,7 @@ use crate::event::Event;
 use crate::failure::{Failure, Handled};
 use crate::publish::Publisher;
 use crate::row_edits::{RowEdit, RowEdits};
-use tidings_node::headers;
+use tidings_node::service::headers;
 
 /// Context of one delivery: event metadata, `emit` and the publisher.
 ///

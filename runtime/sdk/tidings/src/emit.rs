@@ -13,8 +13,8 @@ use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
 use crate::failure::Failure;
 use crate::publish::{EncodedEvent, Publisher};
-use tidings_node::headers;
-use tidings_node::spans::PublishSpans;
+use tidings_node::service::headers;
+use tidings_node::telemetry::spans::PublishSpans;
 
 /// Encoded events of one handler call. Allocates nothing while it is empty.
 #[derive(Debug, Default)]

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 use tidings_config::error::ConfigError;
-use tidings_node::instance::{BadSecret, Refusal};
+use tidings_node::lifecycle::instance::{BadSecret, Refusal};
 use tidings_types::retry::RetryClass;
 
 use crate::service::PlanError;
 
-pub use tidings_node::service_failure::ServiceFailure;
+pub use tidings_node::shared::service_failure::ServiceFailure;
 
 /// Result of starting or running a node; the return type of `main`.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -28,7 +28,7 @@ pub enum Error {
     Plan(#[from] PlanError),
     /// The node could not start.
     #[error(transparent)]
-    Start(#[from] tidings_node::node::StartError),
+    Start(#[from] tidings_node::lifecycle::node::StartError),
     /// The setting `credential` is invalid.
     #[error("TIDINGS_CREDENTIAL: {0}")]
     Credential(#[source] BadSecret),

@@ -9,7 +9,7 @@ use tidings_node::service::BoxFuture;
 
 use crate::context::ServiceContext;
 use crate::failure::Handled;
-use tidings_node::headers;
+use tidings_node::service::headers;
 
 /// A [`Hook`](crate::handler::Hook) whose type is erased.
 pub(crate) type HookFn =

@@ -4,7 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::{env, fs, process};
 
 use tidings_config::config::Config;
-use tidings_node::instance::{DataDir, InstanceOptions, Program, SecretSource};
+use tidings_node::lifecycle::instance::{DataDir, InstanceOptions, Program, SecretSource};
 use tidings_node::service::ServiceSpec;
 
 use crate::error::{Error, Result};

@@ -12,8 +12,10 @@ use tidings_admin::{Admin, NodeInternals, Recorder};
 use tidings_config::config::{Config, LogConfig, RetentionConfig, TimeoutProfile};
 use tidings_config::error::ConfigError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::instance::DataDir;
-use tidings_node::node::{ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start};
+use tidings_node::lifecycle::instance::DataDir;
+use tidings_node::lifecycle::node::{
+    ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start,
+};
 use tidings_node::service::ServiceSpec;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
@@ -300,7 +302,7 @@ impl Node {
         }
         let (node, admin) = if self.config.is_instance() {
             let options = instance::options(&self.config, self.data, services)?;
-            (tidings_node::instance::start(options).await?, None)
+            (tidings_node::lifecycle::instance::start(options).await?, None)
         } else {
             let (node, admin) = start_node(&self.config, services, self.extensions).await?;
             (node, Some(admin))

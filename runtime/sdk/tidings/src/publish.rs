@@ -13,7 +13,7 @@ use serde::Serialize;
 use tidings_core::stored::StoredEvent;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::publish;
+use tidings_node::handle::publish;
 use tidings_types::effect::Refused;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;

@@ -12,7 +12,7 @@ use crate::publish::{PublishError, Published, Publisher, WaitError};
 use crate::service::Service;
 use crate::state::{self, Stateful, UnreadableState};
 
-pub use tidings_node::keyed_state::ReadStateError;
+pub use tidings_node::handle::keyed_state::ReadStateError;
 
 /// Why [`Publisher::state`] or [`Publisher::ask`] has no state to return.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{BoxFuture, WorkerEvents};
-use tidings_node::spans::Parent;
+use tidings_node::telemetry::spans::Parent;
 use tracing::Instrument;
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};

@@ -25,7 +25,7 @@ use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
 use crate::planned_handler::{PlannedHandler, default_policy};
 use crate::worker_context::WorkerContext;
-use tidings_node::headers;
+use tidings_node::service::headers;
 
 /// A microservice: a consumer group with its subscriptions, workers and handlers.
 ///

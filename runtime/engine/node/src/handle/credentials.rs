@@ -6,8 +6,8 @@ use tidings_types::name::{CredentialName, GroupName};
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::shares::Shares;
-use crate::turns::Turns;
+use crate::shared::shares::Shares;
+use crate::shared::turns::Turns;
 
 impl NodeHandle {
     /// The parts of this node's resources that credentials hold.

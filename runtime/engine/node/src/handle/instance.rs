@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::CommandError;
 use crate::handle::{NodeHandle, RETRY_INTERVAL};
-use crate::instance_question::{ClusterView, QUESTION_BYTES_MAX, Question};
-use crate::peer_message::{PeerReply, PeerRequest};
-use crate::service_registry::{ServiceState, ServiceStatus};
+use crate::messages::instance_question::{ClusterView, QUESTION_BYTES_MAX, Question};
+use crate::messages::peer_message::{PeerReply, PeerRequest};
+use crate::shared::service_registry::{ServiceState, ServiceStatus};
 
 impl NodeHandle {
     /// Renews the ids of the topics that the instance knows, and learns the topics that its groups read.

@@ -1,8 +1,8 @@
 //! Whether a process can still do its work, or has to be started again.
 
 use crate::handle::NodeHandle;
-use crate::service_failure::ServiceFailure;
-use crate::uplink::wait_for_value;
+use crate::messages::uplink::wait_for_value;
+use crate::shared::service_failure::ServiceFailure;
 
 impl NodeHandle {
     /// Waits until a service has failed in a way that must end the process.

@@ -13,9 +13,9 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::clock::thread_cpu_time;
 use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
+use crate::time::clock::thread_cpu_time;
 
 const REGISTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,7 @@ impl NodeHandle {
     ///
     /// A refusal takes into account every schema that was registered before the call, at any node.
     ///
-    /// All but the smallest checks run in [turns](crate::turns) of `credential`, and can be cancelled between them.
+    /// All but the smallest checks run in [turns](crate::shared::turns) of `credential`, and can be cancelled between them.
     ///
     /// # Panics
     /// In an instance, which has no replicated state.

@@ -1,4 +1,4 @@
-//! Lets a [topic store](crate::topic_store) decide which events a service handles, and with which result.
+//! Lets a [topic store](crate::shared::topic_store) decide which events a service handles, and with which result.
 
 use std::pin::Pin;
 
@@ -7,7 +7,7 @@ use tidings_types::id::GroupId;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::publish::RawPublisher;
+use crate::handle::publish::RawPublisher;
 
 /// The source of a service's events, if they come from outside the log.
 pub trait EventSource: Send + Sync {

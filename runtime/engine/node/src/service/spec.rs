@@ -14,12 +14,12 @@ use tidings_types::layout::command::GroupStart;
 use tidings_types::name::{GroupName, GroupOwner, TopicName};
 use tidings_types::schema::RegisteredSchema;
 
-use crate::bridge_status::BridgeStatus;
 use crate::handle::NodeHandle;
-use crate::publish::RawPublisher;
+use crate::handle::publish::RawPublisher;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{HandlerPolicy, PolicyLookup};
 use crate::service::worker_events::WorkerEvents;
+use crate::shared::bridge_status::BridgeStatus;
 
 /// User code behind one worker. Each incarnation of a worker gets a new one.
 pub trait Handler: Send + 'static {

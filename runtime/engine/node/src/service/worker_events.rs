@@ -15,16 +15,16 @@ use tidings_types::name::TopicName;
 use tidings_types::seam::{Clock, SplitMix};
 use tracing::warn;
 
-use crate::decode_failures::DecodeFailures;
 use crate::error::CommandError;
-use crate::publish::RawPublisher;
-use crate::report_sender::ReportSender;
-use crate::running_file::{self, RunningSlot};
+use crate::handle::publish::RawPublisher;
+use crate::messages::report_sender::ReportSender;
+use crate::messages::worker_inbox::WorkerInbox;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{OnMaxAttempts, PolicyLookup};
-use crate::spans::{self, ProcessSpans};
-use crate::worker_inbox::WorkerInbox;
-use crate::worker_lease::WorkerLease;
+use crate::shared::decode_failures::DecodeFailures;
+use crate::shared::member_lease::WorkerLease;
+use crate::shared::running_file::{self, RunningSlot};
+use crate::telemetry::spans::{self, ProcessSpans};
 
 /// Shortest delay that a handler can ask for. Such retries use no attempt, so without it they could spin.
 const RETRY_IN_MIN: Duration = Duration::from_millis(100);

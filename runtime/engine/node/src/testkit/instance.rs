@@ -14,16 +14,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, 
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::clock::RuntimeClock;
-use crate::clock_agreement::difference_ms;
 use crate::handle::NodeHandle;
-use crate::instance::{InstanceOptions, Place, connect_and_wire};
-use crate::instance_port::admit;
-use crate::node::StartError;
-use crate::running_instance::InstanceParts;
+use crate::lifecycle::instance::{InstanceOptions, Place, connect_and_wire};
+use crate::lifecycle::instance_port::admit;
+use crate::lifecycle::node::StartError;
+use crate::lifecycle::running_instance::InstanceParts;
+use crate::lifecycle::wiring::NodeActors;
+use crate::messages::uplink::{Dialer, IoFuture};
 use crate::testkit::network::TestNetwork;
-use crate::uplink::{Dialer, IoFuture};
-use crate::wiring::NodeActors;
+use crate::time::clock::RuntimeClock;
+use crate::time::clock_agreement::difference_ms;
 
 const BUFFER_BYTES: usize = 64 * 1_024;
 /// How often held bytes check whether the network is back.
@@ -50,7 +50,7 @@ impl TestInstanceCore {
     /// Starts an instance that reaches all nodes of the network, whatever the addresses in its options.
     ///
     /// # Errors
-    /// As [`instance::start`](crate::instance::start).
+    /// As [`instance::start`](crate::lifecycle::instance::start).
     pub async fn start(
         network: &TestNetwork,
         options: InstanceOptions,

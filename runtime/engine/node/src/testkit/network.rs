@@ -11,9 +11,9 @@ use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 
-use crate::clock::RuntimeClock;
 use crate::handle::NodeHandle;
-use crate::messages::ToPubSub;
+use crate::messages::to_pubsub::ToPubSub;
+use crate::time::clock::RuntimeClock;
 
 /// Connects the nodes of a test. Messages take no time, unless the test sets a delay.
 #[derive(Clone)]

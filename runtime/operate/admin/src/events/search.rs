@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tidings_node::error::{CallError, ReadError};
-use tidings_node::reader::StoredEvent;
+use tidings_node::handle::reader::StoredEvent;
 use tidings_state::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tidings_api::{GroupInfo, ProblemInfo};
 use tidings_node::error::CallError;
-use tidings_node::leases::LeaseError;
+use tidings_node::http_consumers::LeaseError;
 use tidings_types::name::{CredentialName, GroupName};
 
 use crate::admin::Admin;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
-use tidings_node::control::Suspension;
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::control::Suspension;
 use tidings_state::StateMachine;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;

@@ -9,7 +9,7 @@ use jiff::SignedDuration;
 use tidings_api::{ProblemInfo, time_text};
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
-use tidings_node::reports::{
+use tidings_node::handle::reports::{
     BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, TOLERANCE_MS,
 };
 use tidings_replica::Replica;

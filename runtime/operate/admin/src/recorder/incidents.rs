@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use jiff::Timestamp;
 use tidings_api::{IncidentInfo, time_text};
-use tidings_node::observer::IncidentKind;
+use tidings_node::telemetry::observer::IncidentKind;
 use tidings_types::layout::acks::cut_message;
 
 use crate::lock::lock;

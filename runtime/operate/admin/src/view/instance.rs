@@ -10,8 +10,8 @@ use tidings_api::{
     BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, UndecodableInfo,
     printable, time_text,
 };
-use tidings_node::instance::{InstanceReport, LinkedInstance};
-use tidings_node::reports::ServiceSummary;
+use tidings_node::handle::reports::ServiceSummary;
+use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
 use tidings_state::StateMachine;
 use tidings_types::credential::Permissions;
 use tidings_types::id::NodeId;

@@ -9,7 +9,7 @@ use axum::http::header::USER_AGENT;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_api::EventInfo;
-use tidings_node::leases::{
+use tidings_node::http_consumers::{
     EventOutcome, Interest, LeaseError, LeaseId, LeaseState, LeaseTerms, LeasedEvent, Outcome,
 };
 use tidings_types::effect::Refused;

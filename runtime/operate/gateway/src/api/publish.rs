@@ -16,7 +16,7 @@ use tidings_api::is_zero;
 use tidings_api::time_text;
 use tidings_core::error::PublishError;
 use tidings_core::stored::StoredEvent;
-use tidings_node::publish::RawPublisher;
+use tidings_node::handle::publish::RawPublisher;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tidings_admin::{Admin, Recorder};
 use tidings_gateway::serve::{GatewayOptions, RunningGateway, serve};
-use tidings_node::node::{NodeOptions, RunningNode, start};
+use tidings_node::lifecycle::node::{NodeOptions, RunningNode, start};
 use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestCore, TestNetwork, TestOptions};
 use tidings_types::id::NodeId;

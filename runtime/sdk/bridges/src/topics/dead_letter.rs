@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult, FinalError};
-use tidings_node::publish::RawPublisher;
+use tidings_node::handle::publish::RawPublisher;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;

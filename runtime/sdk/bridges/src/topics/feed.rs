@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tidings_cloudevents::Binding;
 use tidings_core::supervision::Restart;
-use tidings_node::progress::Progress;
+use tidings_node::handle::progress::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_types::id::NodeId;
 use tidings_types::key::key_hash;

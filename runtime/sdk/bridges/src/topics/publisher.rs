@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
 use tidings_node::service::{BoxFuture, ServiceEnv, TaskSpec};
-use tidings_node::topic_store::{Published, StoreReceipt};
+use tidings_node::shared::topic_store::{Published, StoreReceipt};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Event, Records, RecordsBuilder};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use tidings_node::instance::{DataDir, InstanceOptions, Secret, SecretSource};
+use tidings_node::lifecycle::instance::{DataDir, InstanceOptions, Secret, SecretSource};
 use tidings_node::service::ServiceSpec;
 use tidings_node::testkit::{TestInstanceCore, TestNetwork};
 use tidings_types::credential::{Permissions, TopicPattern};

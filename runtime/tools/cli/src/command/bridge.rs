@@ -6,7 +6,7 @@ use tidings_client::{JSON, NodeClient, segment};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
-use tidings_node::bridge_status::bridge_group;
+use tidings_node::shared::bridge_status::bridge_group;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {

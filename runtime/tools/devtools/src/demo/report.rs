@@ -12,7 +12,7 @@ use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_config::config::Config;
-use tidings_node::bridge_status::bridge_name;
+use tidings_node::shared::bridge_status::bridge_name;
 
 use crate::demo::story::{OUTBOX, readable};
 use crate::demo::traffic::Counts;

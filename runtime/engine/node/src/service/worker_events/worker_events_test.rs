@@ -11,8 +11,8 @@ use tidings_types::offset::{GroupEpoch, Offset};
 
 use super::*;
 use crate::handle::NodeHandle;
-use crate::running_file::RunningFile;
 use crate::service::BoxFuture;
+use crate::shared::running_file::RunningFile;
 use crate::testkit::{TestCore, TestOptions};
 
 fn delivery(offset: u64) -> Delivery {

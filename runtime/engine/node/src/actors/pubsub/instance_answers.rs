@@ -1,0 +1,117 @@
+//! The leader's answers to the [questions](crate::messages::instance_question) of instances.
+//!
+//! An instance learns nothing of the topics that its credential does not name.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+use tidings_replica::Replica;
+use tidings_state::StateMachine;
+use tidings_types::credential::Permissions;
+use tidings_types::disk_share::Holder;
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::name::{GroupName, TopicName};
+
+use crate::handle::keyed_state::{KeyLookup, ReadStateError};
+use crate::handle::progress::is_settled;
+use crate::messages::instance_question::{ClusterView, Question, VisibleTopic};
+use crate::shared::Shared;
+
+/// The answer to a question.
+pub(crate) enum Answer {
+    Ready(Value),
+    /// It has to be read from the store.
+    Key(KeyLookup),
+}
+
+/// `None` if the instance is closed or its credential is revoked.
+pub(crate) fn answer(
+    shared: &Shared,
+    replica: &Replica,
+    instance: NodeId,
+    question: Question,
+) -> Option<Answer> {
+    let state = replica.state();
+    let permissions = &state.credential(&state.instance(instance)?.credential)?.permissions;
+    Some(Answer::Ready(match question {
+        Question::Key(query) => {
+            let is_allowed = permissions.may_join(&query.group);
+            match if is_allowed { query.resolve(state) } else { Err(ReadStateError::Forbidden) } {
+                Ok(lookup) => return Some(Answer::Key(lookup)),
+                Err(error) => json!(Err::<(), _>(error)),
+            }
+        }
+        Question::Report(report) => json!(shared.instances.set_report(instance, *report)),
+        Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
+        Question::IsSettled { groups, topic, offset } => {
+            let is_visible = permissions.may_use(&topic);
+            json!(is_visible.then(|| is_settled(state, &groups, (&topic, offset))).flatten())
+        }
+        Question::Positions(group) => {
+            let group = state.group(&group).filter(|_| permissions.may_join(&group));
+            json!(
+                group
+                    .iter()
+                    .flat_map(|it| &it.subscriptions)
+                    .map(|it| (it.floor, it.end))
+                    .collect::<Vec<_>>()
+            )
+        }
+        Question::ServedElsewhere(mut groups) => {
+            groups.retain(|group| permissions.may_join(group));
+            json!(served_elsewhere(shared, state, instance, &groups))
+        }
+    }))
+}
+
+fn view(
+    replica: &Replica,
+    permissions: &Permissions,
+    mut topics: BTreeSet<TopicName>,
+    groups: &BTreeSet<GroupId>,
+) -> ClusterView {
+    let state = replica.state();
+    topics.retain(|name| permissions.may_use(name));
+    for (group, read) in groups.iter().filter_map(|&group| state.group_topics(group)) {
+        let names = read.filter_map(|topic| state.topic_name(topic));
+        topics.extend(names.filter(|name| permissions.may_consume(group, name)).cloned());
+    }
+    let describe = |name: TopicName| {
+        let id = state.topic_id(&name)?;
+        Some(VisibleTopic { may_publish: permissions.may_publish(&name), name, id })
+    };
+    let may_publish =
+        |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
+    let mut disk_shares = state.disk_shares().clone();
+    disk_shares
+        .used_up
+        .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_publish(id)));
+    ClusterView {
+        nodes: replica.members().into_keys().collect(),
+        n_scheduled: state.n_scheduled(),
+        full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),
+        disk_shares,
+        topics: topics.into_iter().filter_map(describe).collect(),
+    }
+}
+
+/// A node that is a member counts as serving. If its handlers block too, it stays in the group, because the
+/// instance has left.
+fn served_elsewhere(
+    shared: &Shared,
+    state: &StateMachine,
+    asker: NodeId,
+    names: &BTreeSet<GroupName>,
+) -> Vec<(GroupId, GroupName)> {
+    let instances = shared.instances.all();
+    let serves = |member: NodeId, group: &GroupName| {
+        let report = instances.get(&member).and_then(|it| it.report.as_deref());
+        let service = report.and_then(|report| report.services.get(group.as_str()));
+        member != asker
+            && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))
+    };
+    let groups = names.iter().filter_map(|name| state.group(name));
+    let served =
+        groups.filter(|group| group.members.iter().any(|&(member, _)| serves(member, &group.name)));
+    served.map(|group| (group.id, group.name)).collect()
+}

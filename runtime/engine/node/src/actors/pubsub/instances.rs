@@ -1,0 +1,157 @@
+//! The instances that are linked to this node: which of their messages get in, and when their links end.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ractor::ActorRef;
+use tidings_core::{Input, Leader};
+use tidings_replica::Replica;
+use tidings_types::id::NodeId;
+use tidings_types::limits::INSTANCE_READS_MAX;
+use tidings_types::share::Share;
+use tracing::debug;
+
+use crate::actors::pubsub::instance_answers::{Answer, answer};
+use crate::actors::pubsub::peers::send_parts;
+use crate::actors::pubsub::{PubSubActor, State};
+use crate::handle::keyed_state::KeyLookup;
+use crate::messages::instance_links::{InstanceEvent, InstanceLink};
+use crate::messages::instance_question::QUESTION_BYTES_MAX;
+use crate::messages::peer_message::{PeerMessage, PeerRequest};
+use crate::messages::to_pubsub::ToPubSub;
+use crate::telemetry::observer::IncidentKind;
+
+/// How often the links are compared with the credentials. Each message is checked too.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl PubSubActor {
+    pub(super) fn instance_event(
+        &self,
+        myself: &ActorRef<ToPubSub>,
+        (link, event): (Arc<InstanceLink>, InstanceEvent),
+        state: &mut State,
+    ) {
+        let (instance, links) = (link.instance, &self.shared.instances);
+        match event {
+            InstanceEvent::Up => {
+                if let Err(reason) = self.check_link(&link, state) {
+                    return link.sender.close(reason);
+                }
+                if let Some(replaced) = links.insert(&link) {
+                    replaced.sender.close("the instance has connected again");
+                    self.step(myself, Input::LinkDown(instance), state);
+                }
+                debug!(%instance, address = link.address, "instance connected");
+                self.step(myself, Input::LinkUp { peer: instance, version: 0 }, state);
+            }
+            _ if !links.is_up(&link) => {}
+            InstanceEvent::Message(message, _permits) => match self.check_link(&link, state) {
+                Ok(()) => self.instance_message(myself, instance, message, state),
+                Err(reason) => link.sender.close(reason),
+            },
+            InstanceEvent::Down(end) => {
+                links.set_down(instance);
+                state.peers.leaving.remove(&instance);
+                debug!(%instance, reason = end.reason, "instance disconnected");
+                if end.is_broken && state.process.leader() == Leader::This {
+                    let message = format!(
+                        "instance {instance} at {} has crashed or lost its connection",
+                        link.address
+                    );
+                    self.shared.note_incident(IncidentKind::InstanceLost, None, message);
+                }
+                let input = if end.is_broken {
+                    Input::LinkBroken(instance)
+                } else {
+                    Input::LinkDown(instance)
+                };
+                self.step(myself, input, state);
+            }
+        }
+    }
+
+    /// An instance can send only these messages. The process authorizes each `PeerMessage::Process`.
+    fn instance_message(
+        &self,
+        myself: &ActorRef<ToPubSub>,
+        from: NodeId,
+        message: PeerMessage,
+        state: &mut State,
+    ) {
+        match message {
+            PeerMessage::Process(message) => {
+                self.step(myself, Input::Message { from, message }, state)
+            }
+            PeerMessage::ShuttingDown { is_drained } => state.peers.set_drained(from, is_drained),
+            PeerMessage::AskTime { asked } => self.tell_time(from, asked, state),
+            PeerMessage::Request { id, request: PeerRequest::Instance(question) } => {
+                self.answer_instance((from, id), &question, state);
+            }
+            _ => self.close_link(from, "only nodes may send this message"),
+        }
+    }
+
+    fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &State) {
+        let parsed =
+            (question.len() <= QUESTION_BYTES_MAX).then(|| serde_json::from_slice(question).ok());
+        let Some(question) = parsed.flatten() else {
+            let reason =
+                format!("a question must be valid and have at most {QUESTION_BYTES_MAX} bytes");
+            return self.close_link(from, &reason);
+        };
+        let replica = state.process.replica().filter(|_| state.process.leader() == Leader::This);
+        let answer = replica.and_then(|replica| answer(&self.shared, replica, from, question));
+        match (answer, replica.filter(|replica| replica.has_leader_lease(self.now()))) {
+            (Some(Answer::Ready(answer)), _) => {
+                send_parts(&self.shared, from, id, Bytes::from(answer.to_string()));
+            }
+            (Some(Answer::Key(lookup)), Some(leader)) => {
+                self.answer_from_store((from, id), lookup, leader);
+            }
+            _ => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
+        }
+    }
+
+    /// The instance asks again if the store has not reached the entry that is committed now, or if too many
+    /// reads of its credential are under way.
+    fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, leader: &Replica) {
+        let (shared, commit) = (Arc::clone(&self.shared), leader.status().commit);
+        let credential = &leader.state().instance(to).expect("it has got an answer").credential;
+        let mut read = shared.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
+        if read.grow(1).is_err() {
+            return shared.send(to, &PeerMessage::Reply { id, reply: None });
+        }
+        self.shared.core.spawn(async move {
+            match lookup.read(&shared).await {
+                Ok((applied, _)) if applied < commit => {
+                    shared.send(to, &PeerMessage::Reply { id, reply: None });
+                }
+                result => {
+                    let answer = serde_json::json!(result.map(|(_, reading)| reading));
+                    send_parts(&shared, to, id, answer.to_string().into());
+                }
+            }
+            drop(read);
+        });
+    }
+
+    /// Closes the links of instances that are closed, or whose secret is no longer valid.
+    pub(super) fn check_instance_links(&self, now: Duration, state: &mut State) {
+        let Some(replica) = state.process.replica().filter(|_| state.check_instances_at <= now)
+        else {
+            return;
+        };
+        state.check_instances_at = now + CHECK_INTERVAL;
+        for link in self.shared.instances.sweep(replica.state()) {
+            if let Err(reason) = self.check_link(&link, state) {
+                link.sender.close(reason);
+            }
+        }
+    }
+
+    fn check_link(&self, link: &InstanceLink, state: &State) -> Result<(), &'static str> {
+        let replica = state.process.replica().expect("only nodes admit instances");
+        link.check(replica.state(), self.shared.clock.wall_ms())
+    }
+}

@@ -1,0 +1,392 @@
+//! Publishing: events are checked, admitted and encoded on the caller's thread.
+//!
+//! Each event is added to the open batch of its topic. The PubSub actor gets one message per batch,
+//! and one completion wakes all futures of a batch.
+
+use std::fmt;
+use std::pin::Pin;
+use std::slice;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use tidings_core::Input;
+use tidings_core::error::{BatchResult, PublishError};
+use tidings_core::producer::refuse;
+use tidings_core::stored::StoredEvent;
+use tidings_types::backoff::Backoff;
+use tidings_types::credential::Forbidden;
+use tidings_types::duplicate::{Duplicate, DuplicateCheck};
+use tidings_types::effect::{CommandReply, Refused};
+use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
+use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::limits::{
+    NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
+};
+use tidings_types::name::{CredentialName, TopicName, TopicSource};
+use tidings_types::seam::SplitMix;
+use tidings_types::sync::{ByteGate, Permit, Waiting, section_bytes};
+
+use crate::error::CommandError;
+use crate::messages::command_client::CommandClient;
+use crate::messages::to_pubsub::{CommandResult, ToPubSub};
+use crate::shared::Shared;
+use crate::shared::topic_store::StoreReceipt;
+use crate::telemetry::spans::PublishSpans;
+
+/// Publishes encoded events to the topics of the cluster.
+///
+/// Cheap to clone. All clones share one producer, so events get their offsets in the order of
+/// publishing.
+///
+/// The log drops an event that is a duplicate by its [`DuplicateCheck`]; a broker that stores the topic
+/// gets every event. `checks` has an item for each event, or is empty if all ids are generated.
+#[derive(Clone)]
+pub struct RawPublisher {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    shared: Arc<Shared>,
+    commands: CommandClient,
+    /// Limits the bytes of events without a result.
+    gate: ByteGate,
+    ids: Mutex<IdMaker<SplitMix>>,
+}
+
+impl RawPublisher {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        commands: CommandClient,
+        ids: IdMaker<SplitMix>,
+    ) -> Self {
+        let gate = ByteGate::new(NODE_ADMITTED_BYTES_MAX);
+        Self { inner: Arc::new(Inner { shared, commands, gate, ids: Mutex::new(ids) }) }
+    }
+
+    /// The id of a topic, which is created if it does not exist.
+    ///
+    /// # Errors
+    /// If the topic is internal, or creating it fails.
+    pub async fn topic(&self, name: &TopicName) -> Result<TopicId, CommandError> {
+        self.topic_on_behalf_of(name, None).await
+    }
+
+    /// As [`Self::topic`], but a new topic counts towards the share of a credential.
+    ///
+    /// # Errors
+    /// If creating the topic fails.
+    pub async fn topic_on_behalf_of(
+        &self,
+        name: &TopicName,
+        credential: Option<&CredentialName>,
+    ) -> Result<TopicId, CommandError> {
+        Forbidden::check_public(name).map_err(Refused::from)?;
+        if let Some(topic) = self.known_topic(name) {
+            return Ok(topic);
+        }
+        let create = Command::CreateTopic { name: name.clone() }.on_behalf_of(credential);
+        match self.inner.commands.run(create).await? {
+            CommandReply::Topic { topic, .. } => {
+                // A node learns of topics from its log.
+                if self.inner.shared.is_instance() {
+                    self.inner.shared.topics.insert(name.clone(), topic);
+                }
+                Ok(topic)
+            }
+            _ => Err(CommandError::Unknown),
+        }
+    }
+
+    /// The id of a topic, if this node knows its name.
+    pub fn known_topic(&self, name: &TopicName) -> Option<TopicId> {
+        self.inner.shared.topics.id(name)
+    }
+
+    /// Whether this node knows of the topic.
+    pub fn has_topic(&self, topic: TopicId) -> bool {
+        self.inner.shared.topics.contains(topic)
+    }
+
+    /// The name of a topic, if this node knows its id.
+    pub fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
+        self.inner.shared.topics.name(topic)
+    }
+
+    pub(crate) fn group_name(&self, group: GroupId) -> String {
+        self.inner.shared.groups.name_of(group)
+    }
+
+    /// Records, for operators, a publisher of a topic: a service, or `http`.
+    pub fn add_publisher(&self, topic: TopicId, publisher: &str) {
+        self.inner.shared.topics.add_publisher(topic, publisher);
+    }
+
+    /// Publishes one event and returns its position once it is stored.
+    ///
+    /// Stored means written and synced to disk by a majority of nodes, or confirmed by the broker that
+    /// stores the topic. Dropping the future after its first poll does not cancel the publish.
+    ///
+    /// # Errors
+    /// The event may still be stored if [`PublishError::retry`] is
+    /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
+    pub async fn publish(
+        &self,
+        topic: TopicId,
+        event: &NewEvent<'_>,
+        check: DuplicateCheck,
+    ) -> Result<StoredEvent, PublishError> {
+        self.submit(topic, event, check).await?.await
+    }
+
+    /// Submits one event. Waits only for admission; the receipt resolves when the event is stored.
+    ///
+    /// Events submitted one after the other get their offsets in that order.
+    ///
+    /// # Errors
+    /// The event is not stored.
+    pub async fn submit(
+        &self,
+        topic: TopicId,
+        event: &NewEvent<'_>,
+        check: DuplicateCheck,
+    ) -> Result<RawReceipt, PublishError> {
+        event.check()?;
+        let spans = self.start_spans(topic, slice::from_ref(event));
+        let event = spans.traced_one(event);
+        let permit = self.admit(event.encoded_bytes()).await;
+        let pending = spans.record(self.push(topic, &[event], &[check], permit))?;
+        Ok(RawReceipt { pending, spans })
+    }
+
+    /// Submits one event, or returns [`PublishError::Busy`] instead of waiting for admission.
+    ///
+    /// # Errors
+    /// The event is not stored.
+    pub fn try_submit(
+        &self,
+        topic: TopicId,
+        event: &NewEvent<'_>,
+        check: DuplicateCheck,
+    ) -> Result<RawReceipt, PublishError> {
+        event.check()?;
+        let spans = self.start_spans(topic, slice::from_ref(event));
+        let event = spans.traced_one(event);
+        let permit = self.inner.gate.try_acquire(event.encoded_bytes());
+        let permit = spans.record(permit.ok_or(PublishError::Busy))?;
+        let pending = spans.record(self.push(topic, &[event], &[check], permit))?;
+        Ok(RawReceipt { pending, spans })
+    }
+
+    /// Publishes all events or none, in order and with consecutive offsets except for duplicates. A
+    /// broker that stores the topic may store some of them, and then the result is an error.
+    ///
+    /// # Panics
+    /// If `events` is empty.
+    ///
+    /// # Errors
+    /// The events may still be stored if [`PublishError::retry`] is
+    /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
+    pub async fn publish_all(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
+    ) -> Result<Vec<StoredEvent>, PublishError> {
+        let spans = self.start_spans(topic, events);
+        let traced = spans.traced(events);
+        spans.record(self.store_all(topic, traced.as_deref().unwrap_or(events), checks).await)
+    }
+
+    async fn store_all(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
+    ) -> Result<Vec<StoredEvent>, PublishError> {
+        let permit = self.admit(check_all(events)?).await;
+        match self.push(topic, events, checks, permit)? {
+            Pending::Log { idx, waiting } => {
+                let batch = waiting.await?;
+                Ok((idx..).take(events.len()).map(|idx| batch.event(idx)).collect())
+            }
+            Pending::Store(result) => Ok(result.await?.into_iter().map(Into::into).collect()),
+        }
+    }
+
+    /// Stores events that are appended to the topic later, each at its
+    /// [time](NewEvent::time_ms). All of them are stored, or none. Returns the duplicates.
+    ///
+    /// # Panics
+    /// If `events` is empty.
+    ///
+    /// # Errors
+    /// The events may still be stored if [`PublishError::retry`] is
+    /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
+    pub async fn schedule(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
+    ) -> Result<Vec<Duplicate>, PublishError> {
+        let spans = self.start_spans(topic, events);
+        let traced = spans.traced(events);
+        spans.record(self.store_for_later(topic, traced.as_deref().unwrap_or(events), checks).await)
+    }
+
+    async fn store_for_later(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
+    ) -> Result<Vec<Duplicate>, PublishError> {
+        assert!(!events.is_empty(), "there is an event to schedule");
+        let n_bytes = check_all(events)?;
+        // Held until the events are stored.
+        let _permit = self.admit(n_bytes).await;
+        let mut records = RecordsBuilder::with_capacity(n_bytes);
+        records.push_all(events, checks);
+        records.mark_scheduled();
+        let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
+        match self.run_schedule(topic, Command::Schedule { records }).await {
+            Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
+            Err(CommandError::Refused(refused)) => Err(refused.into()),
+            Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
+            Ok(_) | Err(CommandError::Call(_) | CommandError::Unknown) => {
+                Err(PublishError::Unknown)
+            }
+        }
+    }
+
+    /// Repeats the command while the leader is busy, as the producer repeats a batch.
+    async fn run_schedule(&self, topic: TopicId, command: Command) -> CommandResult {
+        let deadline = self.inner.shared.clock.now() + PUBLISH_TIMEOUT;
+        let mut pauses = Backoff::new(PUBLISH_REFUSED_PAUSE, 16 * PUBLISH_REFUSED_PAUSE);
+        loop {
+            self.check_room(topic, true)?;
+            match self.inner.commands.run(command.clone()).await {
+                Err(CommandError::NotProposed) if self.inner.shared.clock.now() < deadline => {
+                    tokio::time::sleep(pauses.next_delay()).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Checks that this topic takes further events now, or further scheduled events.
+    ///
+    /// # Errors
+    /// If they have used up their quota or their share of the disk.
+    pub fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+        self.inner.shared.topics.check_room(topic, is_scheduled)
+    }
+
+    /// Writes a new id for an event of this wall time into the buffer.
+    pub fn new_id<'b>(&self, time_ms: u64, buffer: &'b mut [u8; ID_BYTES]) -> &'b str {
+        let mut ids = self.inner.ids.lock().expect("nobody panics while holding the lock");
+        ids.make(time_ms, buffer)
+    }
+
+    /// Wall time in milliseconds since 1970.
+    pub fn wall_ms(&self) -> u64 {
+        self.inner.shared.clock.wall_ms()
+    }
+
+    /// Bytes of admitted events that have no result yet.
+    pub(crate) fn admitted_bytes(&self) -> usize {
+        self.inner.gate.n_held()
+    }
+
+    /// An event that is copied from a broker was published before, and gets no further span.
+    fn start_spans(&self, topic: TopicId, events: &[NewEvent<'_>]) -> PublishSpans {
+        let name = || self.topic_name(topic).filter(|it| it.source() == TopicSource::Publishers);
+        PublishSpans::start(|| name().map(String::from), events)
+    }
+
+    async fn admit(&self, n_bytes: usize) -> Permit {
+        match self.inner.gate.try_acquire(n_bytes) {
+            Some(permit) => permit,
+            None => self.inner.gate.acquire(n_bytes).await,
+        }
+    }
+
+    /// Encodes the events into the topic's open batch, and notifies the PubSub actor of a new
+    /// batch.
+    fn push(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+        checks: &[DuplicateCheck],
+        permit: Permit,
+    ) -> Result<Pending, PublishError> {
+        if let Some(store) = &self.inner.shared.store
+            && let Some(name) = self.inner.shared.topics.name(topic)
+            && store.address_of(&name).is_some()
+        {
+            return store.publish(&name, events, permit).map(Pending::Store);
+        }
+        // The state machine would refuse them too, but only after they have taken space in the log.
+        self.check_room(topic, false)?;
+        let now = self.inner.shared.clock.now();
+        let batch = self.inner.shared.batches.of(topic);
+        let pushed = batch.push_all(events, checks, permit, now);
+        let ready = ToPubSub::Input(Input::BatchReady(topic));
+        if pushed.must_kick && self.inner.commands.pubsub.cast(ready).is_err() {
+            // Without the actor nothing is sent any more. Other callers may have joined the batch
+            // and rely on this notification, so the batch is refused for all of them.
+            refuse(&batch);
+            return Err(PublishError::Stopping);
+        }
+        Ok(Pending::Log { idx: pushed.idx, waiting: pushed.cell.wait() })
+    }
+}
+
+/// Checks the events of one request, and returns their size.
+fn check_all(events: &[NewEvent<'_>]) -> Result<usize, PublishError> {
+    for event in events {
+        event.check()?;
+    }
+    let n_bytes = section_bytes(events);
+    if n_bytes > SECTION_BYTES_MAX { Err(PublishError::TooLarge { n_bytes }) } else { Ok(n_bytes) }
+}
+
+impl fmt::Debug for RawPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RawPublisher").finish_non_exhaustive()
+    }
+}
+
+/// Resolves when the submitted event is stored. Dropping it does not cancel the publish.
+#[must_use = "the event is stored only once its receipt resolves to `Ok`"]
+pub struct RawReceipt {
+    pending: Pending,
+    spans: PublishSpans,
+}
+
+enum Pending {
+    Log { idx: u32, waiting: Waiting<BatchResult> },
+    Store(StoreReceipt),
+}
+
+impl fmt::Debug for RawReceipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RawReceipt").finish_non_exhaustive()
+    }
+}
+
+impl Future for RawReceipt {
+    type Output = Result<StoredEvent, PublishError>;
+
+    fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
+        let stored = match &mut self.pending {
+            Pending::Log { idx, waiting } => {
+                ready!(Pin::new(waiting).poll(ctx)).map(|batch| batch.event(*idx))
+            }
+            Pending::Store(result) => ready!(Pin::new(result).poll(ctx)).and_then(|positions| {
+                positions.first().map(|&position| position.into()).ok_or(PublishError::Unknown)
+            }),
+        };
+        Poll::Ready(self.spans.record(stored))
+    }
+}

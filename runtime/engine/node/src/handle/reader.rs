@@ -1,0 +1,343 @@
+//! Reads events from the log: new events from memory, older events from disk.
+
+use std::collections::BTreeSet;
+use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_core::task::scheduled::read_earliest;
+use tidings_log::{Block, Reader, TailRead};
+use tidings_replica::{EntriesExport, Replica};
+use tidings_resources::descriptors::is_exhausted;
+use tidings_state::TopicView;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
+use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
+use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
+use tidings_types::name::{TopicName, TopicSource};
+use tidings_types::offset::{LogIndex, Offset};
+
+use crate::error::{CallError, ReadError};
+use crate::messages::command_client::CommandClient;
+use crate::shared::Shared;
+
+/// The size of one page of rows, or of the entries of one request, for a backup.
+const EXPORT_BYTES: usize = 4 << 20;
+
+/// The bytes of events that are searched before a group forgets a type.
+pub const FORGET_SEARCH_BYTES: usize = 64 << 20;
+
+/// The unsettled events of one type in one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UnsettledOfType {
+    /// An upper bound: unsettled events that were not read count too.
+    pub n_events: u64,
+    /// The different keys of the events that were found.
+    pub n_keys: u64,
+}
+
+/// An event, its place in the log, and when it was stored there.
+#[derive(Clone)]
+pub struct StoredEvent {
+    pub topic: TopicId,
+    pub offset: Offset,
+    /// Wall time in milliseconds since 1970. Unlike the event's `time`, no publisher chooses it.
+    pub stored_ms: u64,
+    pub event: Event,
+}
+
+/// Reads the events that this node has applied. Cheap to clone.
+///
+/// A read fails with [`ReadError::BelowStart`] if retention has deleted the events, and with
+/// [`ReadError::Log`] or [`ReadError::OutOfDescriptors`] if the disk cannot be read.
+#[derive(Clone)]
+pub struct EventReader {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) commands: CommandClient,
+}
+
+impl EventReader {
+    /// The name that users know a topic by, or its id if this node knows no name.
+    pub fn topic_text(&self, topic: TopicId) -> String {
+        self.shared.topic_text(topic)
+    }
+
+    /// The address at which the topic is stored; `None` if the log stores it.
+    pub fn address_of(&self, topic: &TopicName) -> Option<&str> {
+        self.shared.store.as_ref()?.address_of(topic)
+    }
+
+    /// An offset of the log as users know it. `None` in a copy, where only the event has its
+    /// [position](Event::position).
+    pub fn shown_offset(&self, topic: TopicId, offset: Offset) -> Option<Offset> {
+        match self.shared.topics.name(topic).map(|name| name.source()) {
+            Some(TopicSource::Copy { .. }) => None,
+            Some(TopicSource::Publishers) | None => Some(offset),
+        }
+    }
+
+    /// Fails if a broker stores the topic, or the topic is a copy.
+    pub fn check_in_log(&self, name: &TopicName) -> Result<(), ReadError> {
+        let original = match name.source() {
+            TopicSource::Publishers => name.clone(),
+            TopicSource::Copy { of, .. } => of,
+        };
+        let Some(url) = self.address_of(&original) else { return Ok(()) };
+        Err(ReadError::AtBroker { name: original.into(), url: url.to_owned() })
+    }
+
+    /// The id and the retained offsets of a topic in the log.
+    pub async fn topic(&self, name: &TopicName) -> Result<TopicView, ReadError> {
+        self.check_in_log(name)?;
+        let wanted = name.clone();
+        let query = move |core: &Replica| {
+            let state = core.state();
+            state.topic_id(&wanted).and_then(|topic| state.topic(topic))
+        };
+        let missing = || ReadError::NoSuchTopic { name: name.to_string() };
+        self.commands.inspect_replica(query).await?.ok_or_else(missing)
+    }
+
+    /// Reads events from `from` on, until `each` returns a value or the topic ends.
+    pub async fn scan<T>(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        mut each: impl FnMut(StoredEvent) -> Option<T>,
+    ) -> Result<Option<T>, ReadError> {
+        let mut next = from;
+        loop {
+            let blocks = self.blocks(topic, next, READ_STEP_BYTES).await?;
+            let before = next;
+            for stored in events_from(&blocks, next) {
+                next = stored.offset.next();
+                if let Some(found) = each(stored) {
+                    return Ok(Some(found));
+                }
+            }
+            if next == before {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Counts the unsettled events of a group that have this type, with its version. It reads about `bytes_max`
+    /// bytes of events at most.
+    pub async fn unsettled_of_type(
+        &self,
+        group: GroupId,
+        event_type: &str,
+        bytes_max: usize,
+    ) -> Result<UnsettledOfType, CallError> {
+        let query = move |core: &Replica| {
+            let topics =
+                core.state().group_topics(group).into_iter().flat_map(|(_, topics)| topics);
+            topics
+                .filter_map(|topic| Some((topic, core.state().unsettled(group, topic)?)))
+                .collect::<Vec<_>>()
+        };
+        let (mut n_events, mut keys, mut n_bytes) = (0, BTreeSet::new(), 0);
+        for (topic, ranges) in self.commands.inspect_replica(query).await? {
+            n_events += ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
+            let mut ranges =
+                ranges.into_iter().map(|it| it.start..it.start.plus(it.len.into())).peekable();
+            let Some(first) = ranges.peek().map(|it| it.start).filter(|_| n_bytes < bytes_max)
+            else {
+                continue;
+            };
+            let look = |StoredEvent { offset, event, .. }| {
+                if ranges.peek().is_some_and(|range| range.contains(&offset)) {
+                    if event.kind() == event_type {
+                        keys.insert(event.key_hash);
+                    } else {
+                        n_events -= 1;
+                    }
+                    ranges.next_if(|range| range.end == offset.next());
+                }
+                n_bytes += EVENT_FIXED_BYTES + event.id().len() + event.payload().len();
+                (ranges.peek().is_none() || bytes_max <= n_bytes).then_some(())
+            };
+            // Events that cannot be read stay in the count.
+            let _ = self.scan(topic, first, look).await;
+        }
+        Ok(UnsettledOfType { n_events, n_keys: keys.len() as u64 })
+    }
+
+    /// The event at this offset. `None` at the end of the topic.
+    pub async fn event_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<Event>, ReadError> {
+        Ok(self.stored_event_at(topic, offset).await?.map(|stored| stored.event))
+    }
+
+    /// As [`Self::event_at`], with the time at which the event was stored.
+    pub async fn stored_event_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<StoredEvent>, ReadError> {
+        let blocks = self.blocks(topic, offset, 1).await?;
+        Ok(blocks.first().and_then(|block| {
+            let event = block.event(offset)?;
+            Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, event })
+        }))
+    }
+
+    /// The first of these events that was stored at the wall time `since_ms` or later, or their end.
+    pub async fn first_stored_since(
+        &self,
+        topic: TopicId,
+        events: Range<Offset>,
+        since_ms: u64,
+    ) -> Result<Offset, ReadError> {
+        let find = move |reader: &Reader| reader.first_stored_since(topic, since_ms);
+        let first = self.read_from_disk(topic, find).await?;
+        Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
+    }
+
+    /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
+    pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
+        let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
+        Ok(self.read_from_disk(topic, export).await?.bytes().clone())
+    }
+
+    /// The page of the store at `start` for a backup, as an encoded [`tidings_store::ExportedPage`].
+    pub async fn export_rows(&self, start: Bytes) -> Result<Vec<u8>, ReadError> {
+        let store = self.shared.storage().store.clone();
+        self.export_with(move || store.export(start, EXPORT_BYTES).map(|page| page.encode())).await
+    }
+
+    /// The first of these applied entries for a backup, as an encoded [`EntriesExport`].
+    pub async fn export_entries(
+        &self,
+        indexes: RangeInclusive<LogIndex>,
+    ) -> Result<Vec<u8>, ReadError> {
+        let reader = self.shared.storage().reader.clone();
+        let read = move || EntriesExport::read(&reader, indexes, EXPORT_BYTES);
+        self.export_with(|| read().map(|entries| entries.encode())).await
+    }
+
+    async fn export_with<E: ToString + Send + 'static>(
+        &self,
+        read: impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static,
+    ) -> Result<Vec<u8>, ReadError> {
+        let result = self.shared.core.spawn_blocking(read).await.map_err(|_| CallError::Stopped)?;
+        result.map_err(|error| ReadError::Log { reason: error.to_string() })
+    }
+
+    /// The next scheduled events of these topics, within the limits of [`read_earliest`].
+    pub async fn scheduled(
+        &self,
+        topics: impl Iterator<Item = TopicId>,
+        limits: (usize, usize),
+    ) -> Result<Vec<(ScheduledRef, Event)>, ReadError> {
+        let store = self.shared.storage().store.clone();
+        let mut earliest = topics.map(|topic| (topic, ScheduleKey::MIN)).collect();
+        let read = move || read_earliest(&store, &mut earliest, u64::MAX, limits);
+        self.run_blocking(read).await?.map_err(|error| ReadError::Log { reason: error.to_string() })
+    }
+
+    /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
+    async fn blocks(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<Block>, ReadError> {
+        match self.shared.storage().reader.read_tail(topic, from, max_bytes) {
+            TailRead::Hit(blocks) => return Ok(blocks),
+            TailRead::End => return Ok(Vec::new()),
+            TailRead::Miss => {}
+        }
+        self.read_from_disk(topic, move |reader| reader.read_disk(topic, from, max_bytes)).await
+    }
+
+    /// Runs a read of a topic that can wait for the disk.
+    async fn read_from_disk<T: Send + 'static>(
+        &self,
+        topic: TopicId,
+        read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let reader = self.shared.storage().reader.clone();
+        let result = self.run_blocking(move || read(&reader)).await?;
+        let mut retained_start = None;
+        if let Err(tidings_log::ReadError::Purged { .. }) = result {
+            let query = move |core: &Replica| core.state().retained_start(topic);
+            retained_start = self.commands.inspect_replica(query).await?;
+        }
+        result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ReadError> {
+        if self.shared.reads_inline {
+            return Ok(read());
+        }
+        let joined = self.shared.core.spawn_blocking(read).await;
+        joined.map_err(|error| ReadError::Log { reason: error.to_string() })
+    }
+}
+
+/// An event can be trimmed between the look at the state and the read. A retained event that this node lacks
+/// must not look deleted, because the reader would skip it although other nodes have it.
+fn read_error(
+    name: String,
+    retained_start: Option<Offset>,
+    error: tidings_log::ReadError,
+) -> ReadError {
+    match error {
+        tidings_log::ReadError::Purged { offset, start } => match retained_start.unwrap_or(start) {
+            start if start <= offset => {
+                ReadError::Log { reason: format!("this node lacks the event {name}@{offset}") }
+            }
+            start => ReadError::BelowStart { name, from: offset.get(), start: start.get() },
+        },
+        tidings_log::ReadError::Io { source, .. } if is_exhausted(&source) => {
+            ReadError::OutOfDescriptors
+        }
+        error => ReadError::Log { reason: error.to_string() },
+    }
+}
+
+/// The events of these blocks at `from` and after. The checksum was verified when the block was
+/// read, so events can always be decoded.
+fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEvent> {
+    let of_block = move |block: &Block| {
+        let (topic, first) = (block.offset_range.topic, block.offset_range.first);
+        let numbered = (0..).zip(block.records.events());
+        let numbered = numbered.map_while(move |(n, event)| {
+            Some(StoredEvent {
+                topic,
+                offset: first.plus(n),
+                stored_ms: block.stored_ms,
+                event: event.ok()?,
+            })
+        });
+        numbered.filter(move |stored| from <= stored.offset).collect::<Vec<_>>()
+    };
+    blocks.iter().flat_map(of_block)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A caller must be able to tell a purged event from a log that cannot be read.
+    #[test]
+    fn purged_events_are_no_failure_of_the_log() {
+        let (offset, start) = (Offset::new(3), Offset::new(7));
+        let purged = || tidings_log::ReadError::Purged { offset, start };
+        let error = read_error("users".to_owned(), Some(start), purged());
+        assert!(matches!(error, ReadError::BelowStart { from: 3, start: 7, .. }), "{error}");
+        let error = read_error("users".to_owned(), Some(offset), purged());
+        assert_eq!(error.to_string(), "log cannot be read: this node lacks the event users@3");
+        let source = std::io::Error::other("no disk");
+        let failed = tidings_log::ReadError::Io { what: "reading".to_owned(), source };
+        let error = read_error("users".to_owned(), None, failed);
+        assert_eq!(error.to_string(), "log cannot be read: reading failed: no disk");
+    }
+}

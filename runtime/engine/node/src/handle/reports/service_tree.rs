@@ -1,0 +1,112 @@
+//! The supervision trees of this process, as clients and other nodes get them.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use tidings_core::supervision::{Restart, Strategy};
+use tidings_types::limits::HANDLER_BLOCKED_AFTER;
+use tidings_types::name::GroupName;
+use tidings_types::seam::millis;
+
+use crate::shared::Shared;
+use crate::shared::service_registry::{ChildState, ChildStatus, ServiceStatus};
+use tidings_api::{ChildInfo, RunningInfo, ServiceInfo};
+
+/// Workers that a tree lists. The dashboard asks for the trees again and again.
+const LISTED_WORKERS_MAX: usize = 64;
+
+impl Shared {
+    /// The trees of all services of this process.
+    pub(crate) fn service_trees(&self) -> Vec<ServiceInfo> {
+        let services = self.registry.all();
+        services.iter().map(|(group, service)| self.service_info(group, service)).collect()
+    }
+
+    /// The tree of the service with this name or group; `None` if it does not run in this process.
+    pub(crate) fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
+        let group = self.registry.find(name, self.identity.node)?;
+        let services = self.registry.all();
+        Some(self.service_info(&group, services.get(&group)?))
+    }
+
+    fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
+        let now = self.clock.now();
+        let (n_children, n_workers) = (service.children.len(), service.n_workers as usize);
+        let (tasks, workers) = service.children.split_at(n_children.saturating_sub(n_workers));
+        let listed = tasks.iter().chain(notable_workers(workers, now));
+        let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
+        ServiceInfo {
+            group: group.to_string(),
+            node: self.name.clone(),
+            state: service.state.as_str().to_owned(),
+            since_ms: millis(now.saturating_sub(service.since)),
+            workers: service.n_workers,
+            reason: service.reason.clone(),
+            strategy: match service.strategy {
+                Strategy::OneForOne => "one_for_one",
+                Strategy::OneForAll => "one_for_all",
+                Strategy::RestForOne => "rest_for_one",
+            }
+            .to_owned(),
+            restarts: service.n_restarts,
+            busy: workers.iter().filter_map(running_since).count() as u32,
+            omitted: (n_children - children.len()) as u32,
+            children,
+        }
+    }
+
+    fn child_info(&self, child: &ChildStatus, now: Duration) -> ChildInfo {
+        let is_alive = matches!(child.state, ChildState::Running | ChildState::Stopping);
+        let inbox = child.inbox.as_ref().filter(|_| is_alive);
+        let running =
+            inbox.and_then(|inbox| inbox.with_batches(|batches| batches.running().cloned()));
+        ChildInfo {
+            name: child.name.clone(),
+            restart: match child.restart {
+                Restart::Permanent => "permanent",
+                Restart::Transient => "transient",
+                Restart::Temporary => "temporary",
+            }
+            .to_owned(),
+            state: child.state.as_str().to_owned(),
+            since_ms: millis(now.saturating_sub(child.since)),
+            restarts: child.n_restarts,
+            last_reason: child.last_reason.clone(),
+            in_flight: inbox
+                .map_or(0, |inbox| inbox.with_batches(|batches| batches.n_held()) as u64),
+            running: running.map(|running| {
+                let position = running.delivery.position();
+                RunningInfo {
+                    topic: self.topic_text(running.delivery.topic),
+                    partition: position.partition,
+                    offset: position.offset.get(),
+                    id: running.delivery.event.id().to_owned(),
+                    kind: running.delivery.event.kind().to_owned(),
+                    attempt: running.delivery.attempt,
+                    running_ms: millis(now.saturating_sub(running.since)),
+                }
+            }),
+            blocked_ms: inbox.and_then(|inbox| inbox.blocked_for(now)).map(millis),
+        }
+    }
+}
+
+/// The workers that an operator most likely looks for, in start order.
+fn notable_workers(workers: &[ChildStatus], now: Duration) -> Vec<&ChildStatus> {
+    let mut ranked: Vec<_> = workers.iter().enumerate().collect();
+    ranked.sort_by_cached_key(|(_, worker)| {
+        let blocked = worker.inbox.as_ref().and_then(|inbox| inbox.blocked_for(now));
+        let is_blocked = blocked.is_some_and(|blocked| HANDLER_BLOCKED_AFTER <= blocked);
+        let is_down = worker.state != ChildState::Running;
+        let running_for = running_since(worker).map(|since| now.saturating_sub(since));
+        Reverse((is_blocked, is_down, worker.last_reason.is_some(), running_for))
+    });
+    ranked.truncate(LISTED_WORKERS_MAX);
+    ranked.sort_unstable_by_key(|&(idx, _)| idx);
+    ranked.into_iter().map(|(_, worker)| worker).collect()
+}
+
+/// When the event that a worker handles has started.
+fn running_since(worker: &ChildStatus) -> Option<Duration> {
+    worker.inbox.as_ref()?.with_batches(|batches| batches.running().map(|running| running.since))
+}

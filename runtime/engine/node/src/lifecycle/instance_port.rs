@@ -1,0 +1,192 @@
+//! The port on which a node admits instances.
+//!
+//! Sockets, TLS and decoding run on the core runtime, so a flood from an instance delays no heartbeat of Raft.
+//! Each link, and each credential, can have only a few megabytes in the mailbox of the PubSub actor.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_link::bind_socket;
+use tidings_link::instances::{
+    Acceptor, Admission, Applicant, Connection, Greeting, HandshakeError, Refusal, channel,
+};
+use tidings_link::log_limit::LogLimit;
+use tidings_replica::Replica;
+use tidings_types::codec::decode;
+use tidings_types::credential::Verifier;
+use tidings_types::effect::Refused;
+use tidings_types::layout::command::Command;
+use tidings_types::limits::{
+    CALL_TIMEOUT, CREDENTIAL_INBOUND_BYTES_MAX, INSTANCE_INBOUND_BYTES_MAX, LINK_SILENT_MAX,
+};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+use crate::messages::instance_links::{InstanceEvent, InstanceLink};
+use crate::messages::to_pubsub::ToPubSub;
+
+/// Connections that have not proved a credential yet. For a further one, the oldest is closed.
+const APPLICANTS_MAX: usize = 256;
+/// Connections that the system has accepted before the node has. All instances dial a restarted node at once.
+const BACKLOG: u32 = 1_024;
+/// The pause after the system has refused to accept a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Each message counts as at least this many bytes, so at most 256 messages of one instance wait for the actor.
+const MESSAGE_BYTES_MIN: usize = INSTANCE_INBOUND_BYTES_MAX / 256;
+
+/// Must be called on the runtime that runs [`accept`].
+pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    bind_socket(address)?.listen(BACKLOG)
+}
+
+/// Serves the port until the task is aborted.
+pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
+    let (acceptor, log_limit) = (Acceptor::generate(), Arc::new(LogLimit::new()));
+    let mut applicants = VecDeque::<AbortHandle>::new();
+    loop {
+        let (stream, address) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if log_limit.is_due(error.to_string()) {
+                    warn!(%error, "cannot accept the connection of an instance");
+                }
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        applicants.retain(|task| !task.is_finished());
+        if APPLICANTS_MAX <= applicants.len() {
+            applicants.pop_front().iter().for_each(AbortHandle::abort);
+        }
+        let core = node.core();
+        let (acceptor, node, log_limit) = (acceptor.clone(), node.clone(), Arc::clone(&log_limit));
+        let handshake = async move {
+            let admitting = async { admit(&node, acceptor.accept(stream, address).await?).await };
+            match timeout(CALL_TIMEOUT, admitting).await {
+                Ok(Ok(())) => {}
+                // Probes of load balancers end like this, and so do instances that have a link already.
+                Ok(Err(HandshakeError::Io(_))) | Err(_) => {
+                    debug!(%address, "no instance has connected")
+                }
+                Ok(Err(error)) if log_limit.is_due(error.to_string()) => {
+                    warn!(%address, %error, "instance refused")
+                }
+                Ok(Err(_)) => {}
+            }
+        };
+        applicants.push_back(core.spawn(handshake).abort_handle());
+    }
+}
+
+/// Decides on the instance at the other side of a connection, and starts the task of its link.
+pub(crate) async fn admit(
+    node: &NodeHandle,
+    mut connection: Connection,
+) -> Result<(), HandshakeError> {
+    let identity = node.shared.identity;
+    let greeting = Greeting { cluster: identity.cluster, node: identity.node };
+    let applicant = Applicant::greet(&mut connection, greeting).await?;
+    let decision = decide(node, &applicant).await;
+    let answer = decision.as_ref().map(|(admission, verifier)| (admission, verifier));
+    let credential = applicant.credential.clone();
+    applicant.answer(&mut connection, answer).await?;
+    let (admission, verifier) = decision?;
+    let room = node.shared.inbound_room.of(credential, CREDENTIAL_INBOUND_BYTES_MAX);
+    node.core().spawn(run_link(node.clone(), connection, admission, verifier, room));
+    Ok(())
+}
+
+/// An instance that this node knows is admitted without a leader, so that it can link to all nodes during an
+/// election. A final refusal needs the leader, because this node may be behind.
+async fn decide(
+    node: &NodeHandle,
+    applicant: &Applicant,
+) -> Result<(Admission, Verifier), Refusal> {
+    if let Ok(admitted) = look_up(node, applicant).await {
+        return Ok(admitted);
+    }
+    node.catch_up().await.map_err(|_| Refusal::NoLeader)?;
+    match look_up(node, applicant).await {
+        Err(Refusal::Closed) if !applicant.is_open => {}
+        decision => return decision,
+    }
+    let (credential, nonce) = (applicant.credential.clone(), applicant.nonce);
+    match node.run(Command::OpenInstance { credential, nonce }).await {
+        Ok(_) | Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
+            look_up(node, applicant).await
+        }
+        Err(CommandError::Refused(refused)) => Err(Refusal::Refused(refused)),
+        Err(_) => Err(Refusal::NoLeader),
+    }
+}
+
+/// [`Refusal::Closed`] if the credential is valid and the instance is not open.
+async fn look_up(
+    node: &NodeHandle,
+    applicant: &Applicant,
+) -> Result<(Admission, Verifier), Refusal> {
+    let (name, nonce, wall_ms) = (applicant.credential.clone(), applicant.nonce, node.wall_ms());
+    let query = move |replica: &Replica| {
+        let credential = replica.state().credential(&name);
+        let verifiers: Vec<_> = credential.iter().flat_map(|it| it.verifiers(wall_ms)).collect();
+        (
+            verifiers,
+            replica.state().find_instance(&name, nonce),
+            replica.members().into_keys().collect(),
+        )
+    };
+    let (verifiers, open, nodes) =
+        node.commands.inspect_replica(query).await.map_err(|_| Refusal::NoLeader)?;
+    let verifier = verifiers.into_iter().find(|verifier| applicant.knows(verifier));
+    let verifier =
+        verifier.ok_or_else(|| Refusal::Credential { name: applicant.credential.clone() })?;
+    let (instance, incarnation) = open.ok_or(Refusal::Closed)?;
+    let timeout_factor =
+        node.shared.timeout_factor.expect("a node that admits instances has leases");
+    Ok((Admission { instance, incarnation, timeout_factor, nodes }, verifier))
+}
+
+async fn run_link(
+    node: NodeHandle,
+    connection: Connection,
+    admission: Admission,
+    verifier: Verifier,
+    credential_room: Arc<Semaphore>,
+) {
+    let Admission { instance, incarnation, timeout_factor, .. } = admission;
+    let ((sender, outbound), address) = (channel(), connection.address.clone());
+    let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
+    let report = |event| {
+        if node.commands.pubsub.cast(ToPubSub::Instance(Arc::clone(&link), event)).is_err() {
+            link.sender.close("the node is stopping");
+        }
+    };
+    let room = Arc::new(Semaphore::new(INSTANCE_INBOUND_BYTES_MAX));
+    let receive = |body: Bytes| {
+        let (rooms, link) = ([&room, &credential_room].map(Arc::clone), &link);
+        async move {
+            let n_bytes =
+                u32::try_from(body.len().max(MESSAGE_BYTES_MIN)).expect("frames are limited");
+            let [of_link, of_credential] = rooms.map(|room| room.acquire_many_owned(n_bytes));
+            let permits = [of_link.await, of_credential.await]
+                .map(|it| it.expect("the semaphores are never closed"));
+            match decode(&body) {
+                Ok(message) => report(InstanceEvent::Message(message, permits)),
+                Err(error) => {
+                    link.sender.close(&format!("invalid message from the instance: {error}"))
+                }
+            }
+        }
+    };
+    report(InstanceEvent::Up);
+    let end = connection.run(outbound, LINK_SILENT_MAX * timeout_factor, receive).await;
+    report(InstanceEvent::Down(end));
+}

@@ -1,0 +1,160 @@
+//! The instances that have a link to this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tidings_link::instances::{End, Sender};
+use tidings_state::StateMachine;
+use tidings_types::credential::Verifier;
+use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::name::{GroupName, service_of};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::messages::instance_question::InstanceReport;
+use crate::messages::peer_message::PeerMessage;
+
+/// One connection of an instance that has proved its credential.
+#[derive(Debug)]
+pub(crate) struct InstanceLink {
+    pub(crate) instance: NodeId,
+    pub(crate) incarnation: Incarnation,
+    /// The secret that the instance has proved.
+    pub(crate) verifier: Verifier,
+    pub(crate) address: String,
+    pub(crate) sender: Sender,
+}
+
+impl InstanceLink {
+    /// Checks that the instance is still open, and that its secret is still valid. Another instance may have
+    /// its id by now, with other permissions.
+    ///
+    /// # Errors
+    /// The reason to close the link.
+    pub(crate) fn check(&self, state: &StateMachine, wall_ms: u64) -> Result<(), &'static str> {
+        let instance =
+            state.instance(self.instance).filter(|it| it.incarnation == self.incarnation);
+        let credential = state.credential(&instance.ok_or("the instance is closed")?.credential);
+        let mut verifiers = credential.ok_or("the credential is revoked")?.verifiers(wall_ms);
+        let is_valid = verifiers.any(|verifier| verifier == self.verifier);
+        if is_valid { Ok(()) } else { Err("the secret of the credential was rotated") }
+    }
+}
+
+/// The news of one link, for the PubSub actor. `Up` comes first and `Down` last.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
+pub(crate) enum InstanceEvent {
+    Up,
+    /// The permits count the bytes that wait in the actor's mailbox: for the link, and for its credential.
+    Message(PeerMessage, [OwnedSemaphorePermit; 2]),
+    Down(End),
+}
+
+/// An instance with a link to this node.
+#[derive(Clone, Debug)]
+pub struct LinkedInstance {
+    pub incarnation: Incarnation,
+    /// Where its connection comes from: `host:port`.
+    pub address: String,
+    /// Whether its link is up. The entry of an instance that has crashed stays until the instance is closed.
+    pub is_up: bool,
+    /// Its latest report. Instances report only to the leader.
+    pub report: Option<Arc<InstanceReport>>,
+}
+
+/// The newest link of each open instance. Only the PubSub actor adds and removes links.
+#[derive(Debug, Default)]
+pub(crate) struct InstanceLinks(Mutex<BTreeMap<NodeId, Entry>>);
+
+#[derive(Debug)]
+struct Entry {
+    link: Arc<InstanceLink>,
+    is_up: bool,
+    report: Option<Arc<InstanceReport>>,
+    /// The groups whose services the instance has to restart. The answer to its next report names them.
+    restarts: BTreeSet<GroupName>,
+}
+
+impl InstanceLinks {
+    /// Returns the link that the new link replaces, if that is up.
+    pub(crate) fn insert(&self, link: &Arc<InstanceLink>) -> Option<Arc<InstanceLink>> {
+        let mut entries = self.lock();
+        let before = entries.remove(&link.instance);
+        let same_process = before.as_ref().filter(|it| it.link.incarnation == link.incarnation);
+        let report = same_process.and_then(|it| it.report.clone());
+        entries.insert(
+            link.instance,
+            Entry { link: Arc::clone(link), is_up: true, report, restarts: BTreeSet::new() },
+        );
+        before.filter(|it| it.is_up).map(|it| it.link)
+    }
+
+    /// Whether this is the link of its instance. Messages of other links must be dropped.
+    pub(crate) fn is_up(&self, link: &Arc<InstanceLink>) -> bool {
+        self.get(link.instance).is_some_and(|current| Arc::ptr_eq(&current, link))
+    }
+
+    pub(crate) fn get(&self, instance: NodeId) -> Option<Arc<InstanceLink>> {
+        self.lock().get(&instance).filter(|it| it.is_up).map(|it| Arc::clone(&it.link))
+    }
+
+    pub(crate) fn set_down(&self, instance: NodeId) {
+        self.lock().entry(instance).and_modify(|entry| entry.is_up = false);
+    }
+
+    /// Returns the groups whose services the instance has to restart.
+    pub(crate) fn set_report(
+        &self,
+        instance: NodeId,
+        report: InstanceReport,
+    ) -> BTreeSet<GroupName> {
+        let mut entries = self.lock();
+        let Some(entry) = entries.get_mut(&instance) else { return BTreeSet::new() };
+        entry.report = Some(Arc::new(report));
+        std::mem::take(&mut entry.restarts)
+    }
+
+    /// Asks the linked instances that run a service or a group to restart it, and returns their ids.
+    pub(crate) fn request_restart(&self, name: &GroupName) -> Vec<NodeId> {
+        let is_named = |group: &&String| [group, service_of(group).0].contains(&name.as_str());
+        let request = |(&id, entry): (&NodeId, &mut Entry)| {
+            let group = entry.report.as_ref()?.services.keys().find(is_named)?;
+            entry.restarts.insert(GroupName::new(group).ok()?);
+            Some(id)
+        };
+        self.lock().iter_mut().filter(|(_, entry)| entry.is_up).filter_map(request).collect()
+    }
+
+    /// Forgets the instances that are closed and down, and returns the links that are up.
+    pub(crate) fn sweep(&self, state: &StateMachine) -> Vec<Arc<InstanceLink>> {
+        let mut entries = self.lock();
+        entries.retain(|&id, entry| entry.is_up || state.is_open((id, entry.link.incarnation)));
+        entries.values().filter(|it| it.is_up).map(|it| Arc::clone(&it.link)).collect()
+    }
+
+    pub(crate) fn send(&self, to: NodeId, body: Bytes) {
+        if let Some(entry) = self.lock().get(&to).filter(|it| it.is_up) {
+            entry.link.sender.send(body);
+        }
+    }
+
+    pub(crate) fn close_all(&self, reason: &str) {
+        self.lock().values().for_each(|entry| entry.link.sender.close(reason));
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, LinkedInstance> {
+        let describe = |Entry { link, is_up, report, .. }: &Entry| LinkedInstance {
+            incarnation: link.incarnation,
+            address: link.address.clone(),
+            is_up: *is_up,
+            report: report.clone(),
+        };
+        self.lock().iter().map(|(&id, entry)| (id, describe(entry))).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

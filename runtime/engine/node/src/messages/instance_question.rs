@@ -1,0 +1,100 @@
+//! The questions that an instance asks the leader, because it has no replica to read.
+//!
+//! Questions and answers are JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tidings_types::disk_share::DiskShares;
+use tidings_types::id::{GroupId, NodeId, TopicId};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
+
+use crate::messages::service_summary::ServiceSummary;
+
+/// The largest question. The leader keeps one report of each instance.
+pub(crate) const QUESTION_BYTES_MAX: usize = 256 * 1_024;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Question {
+    /// Tells operators how the instance is. The answer has the groups whose services it has to restart.
+    Report(Box<InstanceReport>),
+    /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
+    View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
+    /// The answer is as in [`NodeHandle::is_settled`](crate::handle::NodeHandle::is_settled). The first of the
+    /// groups that exists counts.
+    IsSettled { groups: Vec<GroupName>, topic: TopicName, offset: Offset },
+    /// The answer has the ack floor and the next offset of each topic that this group of the instance reads.
+    Positions(GroupName),
+    /// The answer has the ids and names of the groups among these whose handlers also run in another process.
+    ServedElsewhere(BTreeSet<GroupName>),
+    /// The answer is as in [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
+    Key(KeyQuery),
+}
+
+/// A request for the state of a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct KeyQuery {
+    pub(crate) group: GroupName,
+    pub(crate) key: String,
+    pub(crate) event: Option<(TopicName, Offset)>,
+}
+
+/// The part of the replicated state that an instance needs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ClusterView {
+    pub(crate) nodes: Vec<NodeId>,
+    /// The number of scheduled events of the cluster.
+    pub(crate) n_scheduled: u64,
+    /// The topics whose scheduled events have used up their quota, if the instance may publish to them.
+    pub(crate) full_schedules: BTreeSet<TopicId>,
+    /// Of the holders, it has only topics to which the instance may publish.
+    pub(crate) disk_shares: DiskShares,
+    /// The topics of the question that exist and that the instance may use.
+    pub(crate) topics: Vec<VisibleTopic>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VisibleTopic {
+    pub(crate) name: TopicName,
+    pub(crate) id: TopicId,
+    pub(crate) may_publish: bool,
+}
+
+/// An instance's own account of itself. Nothing in it is checked, so it is only for display.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InstanceReport {
+    pub program: Program,
+    /// Wall time of its start, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// Whether `/readyz` succeeds.
+    pub is_ready: bool,
+    pub is_draining: bool,
+    /// The services, by group.
+    pub services: BTreeMap<String, ServiceSummary>,
+    /// The services that have published, by topic.
+    pub publishers: BTreeMap<String, BTreeSet<String>>,
+    pub last_error: Option<LastError>,
+}
+
+/// The program that runs as an instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Program {
+    /// The name of its executable.
+    pub name: String,
+    /// Tells its builds apart during a deploy.
+    pub version: String,
+    /// The name of its machine or pod.
+    pub host: String,
+    pub pid: u32,
+}
+
+/// The latest failed attempt, crash of a worker, or refusal by the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastError {
+    /// Wall time, in milliseconds since 1970.
+    pub at_ms: u64,
+    pub message: String,
+}

@@ -1,0 +1,111 @@
+//! Messages between the PubSub actors of two nodes. An instance may send only a few of them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_core::Message;
+use tidings_replica::CommitMark;
+use tidings_types::offset::LogIndex;
+
+use crate::time::clock_agreement::ClockReading;
+
+/// Encoded with bincode, so variants may only be added at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PeerMessage {
+    /// A message from one process to another process.
+    Process(Message),
+    Request {
+        /// Returned in the reply.
+        id: u64,
+        request: PeerRequest,
+    },
+    /// `None` if only the leader could answer, and the sender does not lead. Then it has done nothing.
+    Reply { id: u64, reply: Option<PeerReply> },
+    /// The sender is shutting down. Until it is drained, it needs a majority to commit the outcomes
+    /// of its handlers.
+    ShuttingDown { is_drained: bool },
+    /// The receiver was removed from the cluster for good. From version 2 on.
+    Removed,
+    /// Asks for the receiver's wall time.
+    AskTime {
+        /// Monotonic time of the sender; returned in the answer.
+        asked: Duration,
+    },
+    /// The answer to `AskTime`.
+    Time { asked: Duration, reading: ClockReading },
+    /// The sender has halted and is about to exit. It will not start on its data directory again.
+    Halted { reason: String },
+}
+
+/// A request from one node to another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PeerRequest {
+    /// The last committed log entry. Only the leader knows it, and tells it only to a node whose
+    /// committed entries it has. Otherwise that node would answer reads from another history.
+    CommitIndex(CommitMark),
+    /// An HTTP request for the leader, in the layout of the gateway.
+    Http(Bytes),
+    /// A question for the admin of the node. Question and reply are JSON.
+    Admin(Bytes),
+    /// The groups of which the node could take more events. The reply is a list of names in JSON.
+    ServedGroups,
+    /// A [question](crate::messages::instance_question) of an instance for the leader.
+    Instance(Bytes),
+    /// An HTTP request that only the receiver can answer, in the layout of the gateway.
+    HttpForPeer(Bytes),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PeerReply {
+    CommitIndex(LogIndex),
+    /// A part of an HTTP response, or of JSON.
+    Part {
+        part: Bytes,
+        is_last: bool,
+    },
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::codec::{decode, encode};
+
+    use super::*;
+
+    /// Nodes of different versions must understand each other.
+    #[test]
+    fn layout_is_pinned() {
+        let part = Bytes::from_static(b"ab");
+        let mark = CommitMark { index: LogIndex::new(9), timeline: None };
+        let question = PeerRequest::Admin(Bytes::from_static(b"a"));
+        let messages: [(PeerMessage, &[u8]); 8] = [
+            (PeerMessage::Removed, &[4, 0, 0, 0]),
+            (
+                PeerMessage::Request { id: 7, request: PeerRequest::ServedGroups },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0],
+            ),
+            (PeerMessage::Process(Message::IsLeader), &[0, 0, 0, 0, 2, 0, 0, 0]),
+            (
+                PeerMessage::Request { id: 7, request: PeerRequest::CommitIndex(mark) },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0],
+            ),
+            (PeerMessage::Reply { id: 7, reply: None }, &[2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 0]),
+            (
+                PeerMessage::Reply { id: 7, reply: Some(PeerReply::Part { part, is_last: true }) },
+                &[
+                    2, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0,
+                    b'a', b'b', 1,
+                ],
+            ),
+            (PeerMessage::ShuttingDown { is_drained: true }, &[3, 0, 0, 0, 1]),
+            (
+                PeerMessage::Request { id: 7, request: question },
+                &[1, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a'],
+            ),
+        ];
+        for (message, bytes) in messages {
+            assert_eq!(encode(&message), bytes, "{message:?}");
+            assert_eq!(decode(bytes), Ok(message));
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Detects handlers that block their thread.
+//!
+//! The check runs on the core's threads, so blocked handlers cannot stop it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tidings_types::limits::HANDLER_BLOCKED_AFTER;
+use tidings_types::name::GroupName;
+use tidings_types::seam::millis;
+use tracing::warn;
+
+use crate::messages::worker_inbox::WorkerInbox;
+use crate::service::policy::PolicyLookup;
+use crate::shared::Shared;
+use crate::shared::blocked_services::{Blockage, BlockedWorkers};
+use crate::shared::service_registry::ServiceStatus;
+use crate::telemetry::metrics::GroupLabel;
+use tidings_api::{BlockedHandlerInfo, time_text};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Checks all workers of this process once a second.
+pub(crate) struct BlockedHandlerMonitor {
+    shared: Weak<Shared>,
+    /// The policies, which give the timeouts of handlers.
+    policies: BTreeMap<GroupName, PolicyLookup>,
+    /// The workers that were reported already, with the time since when they are blocked.
+    reported: BTreeMap<(GroupName, String), Duration>,
+}
+
+/// A worker whose handler is being polled.
+struct Poll {
+    group: GroupName,
+    worker: String,
+    /// Workers of its service.
+    n_workers: u32,
+    inbox: Arc<WorkerInbox>,
+    duration: Duration,
+}
+
+impl BlockedHandlerMonitor {
+    pub(crate) fn new(shared: &Arc<Shared>, policies: BTreeMap<GroupName, PolicyLookup>) -> Self {
+        Self { shared: Arc::downgrade(shared), policies, reported: BTreeMap::new() }
+    }
+
+    /// Runs until the node is dropped. Each blocked handler is reported once.
+    pub(crate) async fn run(mut self) {
+        let (mut probe, mut unanswered) = (None, Duration::ZERO);
+        while let Some(shared) = self.shared.upgrade() {
+            // The monitor counts checks instead of reading the clock, because a process that was
+            // suspended has no blocked handlers.
+            if probe.as_ref().is_none_or(tokio::task::JoinHandle::is_finished) {
+                probe = Some(shared.services_runtime.spawn(async {}));
+                unanswered = Duration::ZERO;
+            } else {
+                unanswered += POLL_INTERVAL;
+            }
+            let blockage = self.check(&shared, unanswered);
+            // A node still stores events, so it leaves the decision to its liveness probe.
+            if let Some(hang) = blockage.hang().filter(|_| shared.is_instance()) {
+                shared.fail(hang);
+            }
+            *shared.lock_blockage() = blockage;
+            drop(shared);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// `unanswered` is the time for which a task has waited for a thread of the services.
+    fn check(&mut self, shared: &Shared, unanswered: Duration) -> Blockage {
+        let now = shared.clock.now();
+        let mut polls = shared.registry.read(|services| polls(services, now));
+        // Threads that start handlers are busy, and not blocked.
+        let silent = polls.iter().map(|poll| poll.duration).fold(unanswered, Duration::min);
+        polls.retain(|poll| HANDLER_BLOCKED_AFTER <= poll.duration);
+        polls.sort_by_key(|poll| std::cmp::Reverse(poll.duration));
+        let (mut groups, earlier) = (BTreeMap::new(), std::mem::take(&mut self.reported));
+        for Poll { group, worker, n_workers, inbox, duration } in polls {
+            let running = inbox.with_batches(|batches| batches.running().cloned());
+            let (id, since) = ((group.clone(), worker.clone()), now.saturating_sub(duration));
+            if earlier.get(&id) != Some(&since) {
+                warn!(
+                    group = group.as_str(),
+                    child = worker,
+                    event_id = running.as_ref().map(|running| running.delivery.event.id()),
+                    blocked_s = duration.as_secs(),
+                    "handler blocks its thread: use async calls or tokio::task::spawn_blocking"
+                );
+                let label = GroupLabel { group: group.to_string() };
+                shared.metrics.handlers_blocked.get_or_create(&label).inc();
+            }
+            self.reported.insert(id, since);
+            let Some((running, policy)) = running.zip(self.policies.get(&group)) else { continue };
+            let (topic, event) = (running.delivery.topic, &running.delivery.event);
+            let overdue =
+                now.saturating_sub(running.since).saturating_sub(policy(event.kind()).timeout);
+            let position = running.delivery.position();
+            let workers = groups.entry(group).or_insert_with(|| BlockedWorkers {
+                longest: BlockedHandlerInfo {
+                    worker,
+                    event: format!("{}@{position}", shared.topic_text(topic)),
+                    since: time_text(shared.clock.wall_ms().saturating_sub(millis(duration))),
+                },
+                n_blocked: 0,
+                are_all: false,
+                is_overdue: false,
+                all_overdue: Duration::MAX,
+            });
+            workers.n_blocked += 1;
+            workers.are_all = workers.n_blocked == n_workers;
+            workers.is_overdue |= HANDLER_BLOCKED_AFTER <= overdue;
+            workers.all_overdue = workers.all_overdue.min(overdue);
+        }
+        Blockage { silent, groups }
+    }
+}
+
+fn polls(services: &BTreeMap<GroupName, ServiceStatus>, now: Duration) -> Vec<Poll> {
+    let mut polls = Vec::new();
+    for (group, service) in services {
+        polls.extend(service.children.iter().filter_map(|child| {
+            let inbox = child.inbox.as_ref()?;
+            Some(Poll {
+                duration: inbox.blocked_for(now)?,
+                group: group.clone(),
+                worker: child.name.clone(),
+                n_workers: service.n_workers,
+                inbox: Arc::clone(inbox),
+            })
+        }));
+    }
+    polls
+}

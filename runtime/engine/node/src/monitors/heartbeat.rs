@@ -1,0 +1,85 @@
+//! The tasks that keep an instance in touch with the leader.
+
+use std::time::Duration;
+
+use ractor::ActorStatus;
+use tidings_types::backoff::Backoff;
+use tidings_types::name::GroupName;
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+use tokio::join;
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use crate::handle::NodeHandle;
+use crate::messages::instance_question::{InstanceReport, Program, Question};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Until the instance is ready, it reports more often, so that operators see it soon.
+const STARTING_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Runs until the instance stops.
+pub(crate) async fn run(instance: NodeHandle, program: Program) {
+    let mut has_warned = false;
+    while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
+        has_warned = has_warned || warn_of_unreached_nodes(&instance);
+        let report = report(&instance, program.clone());
+        let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
+        // Both questions leave together, so that they wake the leader only once.
+        let report = Question::Report(Box::new(report));
+        let (reported, refreshed) =
+            join!(instance.ask::<Vec<GroupName>>(&report), instance.refresh_view());
+        for group in reported.iter().flatten() {
+            instance.shared.registry.restart(group, instance.id());
+        }
+        if let Err(error) = reported.and(refreshed) {
+            debug!(%error, "heartbeat failed");
+        }
+        sleep(interval).await;
+    }
+}
+
+/// Returns whether there are such nodes. Operators see the warning as the last error of the instance.
+fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
+    let (uplink, uptime) = (instance.shared.uplink.as_ref(), instance.reports().uptime());
+    let Some(warning) = uplink.and_then(|it| it.unreached_nodes(uptime)) else { return false };
+    warn!("{warning}");
+    instance.shared.note_error(warning);
+    true
+}
+
+fn report(instance: &NodeHandle, program: Program) -> InstanceReport {
+    let (shared, reports) = (&instance.shared, instance.reports());
+    InstanceReport {
+        program,
+        started_ms: instance.wall_ms().saturating_sub(millis(reports.uptime())),
+        is_ready: instance.instance_checks().iter().all(|check| check.ok),
+        is_draining: shared.is_draining(),
+        services: reports.services(),
+        publishers: reports.publishers(),
+        last_error: shared.last_error(),
+    }
+}
+
+/// Waits until a broadcast service has settled the events from before its start. Until then, the routes of the
+/// instance would answer from an incomplete read model.
+pub(crate) async fn await_catch_up(instance: NodeHandle, group: GroupName) {
+    let (question, mut ends) = (Question::Positions(group.clone()), None);
+    let mut backoff = Backoff::new(RETRY_INTERVAL, STARTING_INTERVAL);
+    while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
+        if let Ok(positions) = instance.ask::<Vec<(Offset, Offset)>>(&question).await
+            // The group may have been deleted, or its permission withdrawn.
+            && !positions.is_empty()
+        {
+            let ends = ends.get_or_insert_with(|| positions.clone());
+            if positions.iter().zip(ends).all(|((floor, _), (_, end))| floor >= end) {
+                return instance
+                    .shared
+                    .registry
+                    .change(&group, |status| status.is_catching_up = false);
+            }
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}

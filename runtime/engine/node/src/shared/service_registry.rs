@@ -1,0 +1,241 @@
+//! State of the services in this process, written by their supervisors and shown by the API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_core::supervision::{Health, Restart, Strategy};
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::acks::cut_message;
+use tidings_types::name::GroupName;
+
+use crate::messages::worker_inbox::WorkerInbox;
+
+/// State of a service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ServiceState {
+    /// The service's group is not committed yet.
+    Starting,
+    /// The service handles events.
+    Running,
+    /// A child keeps crashing, and no worker stays up. Events wait or go to other processes.
+    Restarting,
+    /// The service finishes the events in its inboxes.
+    Draining,
+    /// The service has escalated, or its group was deleted.
+    Stopped,
+}
+
+impl ServiceState {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Restarting => "restarting",
+            Self::Draining => "draining",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+/// State of a child.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ChildState {
+    /// Restarts after a delay, or once other children have stopped.
+    Restarting,
+    Running,
+    /// Was requested to stop.
+    Stopping,
+    /// Will not be restarted.
+    Stopped,
+}
+
+impl ChildState {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Restarting => "restarting",
+            Self::Running => "running",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+/// A child as shown by the API.
+#[derive(Clone, Debug)]
+pub(crate) struct ChildStatus {
+    pub(crate) name: String,
+    pub(crate) restart: Restart,
+    pub(crate) state: ChildState,
+    /// Time of the last change of state, by the node's clock.
+    pub(crate) since: Duration,
+    pub(crate) n_restarts: u64,
+    /// Why it last crashed.
+    pub(crate) last_reason: Option<String>,
+    /// Inbox of a worker.
+    pub(crate) inbox: Option<Arc<WorkerInbox>>,
+}
+
+/// A service as shown by the API.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceStatus {
+    pub(crate) state: ServiceState,
+    /// Time of the last change of state, by the node's clock.
+    pub(crate) since: Duration,
+    /// Why it cannot start, keeps restarting a child, or has stopped.
+    pub(crate) reason: Option<String>,
+    /// The group that its supervisor has joined.
+    pub(crate) group: Option<GroupId>,
+    /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
+    pub(crate) exclusion: Option<(ServiceState, String)>,
+    /// A broadcast service of an instance has not handled the events from before its start yet.
+    pub(crate) is_catching_up: bool,
+    pub(crate) n_workers: u32,
+    pub(crate) n_restarts: u64,
+    pub(crate) strategy: Strategy,
+    /// The event types that it has a handler for; `None` if it takes all.
+    pub(crate) kinds: Option<Vec<String>>,
+    /// The event types that it acknowledges without a handler, on purpose.
+    pub(crate) ignored: BTreeSet<String>,
+    /// The children, in start order.
+    pub(crate) children: Vec<ChildStatus>,
+}
+
+impl ServiceStatus {
+    /// A service that has not joined its group yet.
+    pub(crate) const fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
+        let (state, since, reason) = (ServiceState::Starting, now, None);
+        Self {
+            state,
+            since,
+            reason,
+            group: None,
+            exclusion: None,
+            is_catching_up: false,
+            n_workers,
+            n_restarts: 0,
+            strategy,
+            kinds: None,
+            ignored: BTreeSet::new(),
+            children: Vec::new(),
+        }
+    }
+
+    /// The state and its reason, as operators and probes see them.
+    pub(crate) fn shown(&self) -> (ServiceState, Option<&str>) {
+        match &self.exclusion {
+            Some((state, reason)) if self.state == ServiceState::Running => (*state, Some(reason)),
+            _ => (self.state, self.reason.as_deref()),
+        }
+    }
+
+    /// The service can work: it has a worker that takes events, or needs none.
+    pub(crate) fn set_started(&mut self, now: Duration) {
+        if self.state == ServiceState::Starting {
+            self.set_state(ServiceState::Running, now);
+        }
+    }
+
+    /// Shows the health of the children, unless the service is ending.
+    pub(crate) fn set_health(&mut self, health: Health, now: Duration) {
+        match (self.state, health) {
+            (ServiceState::Draining | ServiceState::Stopped, _) => return,
+            (_, Health::Down(_)) => self.set_state(ServiceState::Restarting, now),
+            (ServiceState::Restarting, _) => self.set_state(ServiceState::Running, now),
+            (ServiceState::Starting | ServiceState::Running, _) => {}
+        }
+        self.reason = match health {
+            Health::Healthy => None,
+            Health::Degraded(idx) | Health::Down(idx) => self.failure_of(idx),
+        };
+    }
+
+    /// The name of a child with its last error.
+    pub(crate) fn failure_of(&self, idx: usize) -> Option<String> {
+        let ChildStatus { name, last_reason, .. } = self.children.get(idx)?;
+        let reason = last_reason.as_deref().unwrap_or("it is permanent, but returns at once");
+        Some(format!("{name}: {}", cut_message(reason)))
+    }
+
+    pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {
+        if self.state != state {
+            (self.state, self.since) = (state, now);
+        }
+    }
+}
+
+/// Asks the supervisor of a service to restart it.
+type RequestRestart = Box<dyn Fn() + Send + Sync>;
+
+/// All services of this process, by group.
+#[derive(Default)]
+pub(crate) struct ServiceRegistry {
+    services: Mutex<BTreeMap<GroupName, ServiceStatus>>,
+    supervisors: Mutex<BTreeMap<GroupName, RequestRestart>>,
+}
+
+impl ServiceRegistry {
+    pub(crate) fn add(
+        &self,
+        group: GroupName,
+        status: ServiceStatus,
+        request_restart: impl Fn() + Send + Sync + 'static,
+    ) {
+        let mut supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        supervisors.insert(group.clone(), Box::new(request_restart));
+        self.lock().insert(group, status);
+    }
+
+    pub(crate) fn remove(&self, group: &GroupName) {
+        self.supervisors.lock().unwrap_or_else(PoisonError::into_inner).remove(group);
+        self.lock().remove(group);
+    }
+
+    pub(crate) fn change(&self, group: &GroupName, change: impl FnOnce(&mut ServiceStatus)) {
+        if let Some(status) = self.lock().get_mut(group) {
+            change(status);
+        }
+    }
+
+    /// Sets [`ServiceStatus::exclusion`] by the id of the group, because a deleted group has no name any more.
+    pub(crate) fn set_exclusion(&self, group: GroupId, exclusion: Option<(ServiceState, String)>) {
+        if let Some(status) = self.lock().values_mut().find(|status| status.group == Some(group)) {
+            status.exclusion = exclusion;
+        }
+    }
+
+    /// Reads without copying. Must be fast, because supervisors wait for the lock.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
+        read(&self.lock())
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {
+        self.lock().clone()
+    }
+
+    /// The group of a service. A broadcast service is also found without the node's name.
+    pub(crate) fn find(&self, name: &GroupName, node: NodeId) -> Option<GroupName> {
+        let mut names = [name.clone()].into_iter().chain(name.owned_by(node));
+        self.read(|services| names.find(|name| services.contains_key(name)))
+    }
+
+    /// Requests a restart. `false` if there is no such service in this process.
+    pub(crate) fn restart(&self, name: &GroupName, node: NodeId) -> bool {
+        let group = self.find(name, node);
+        let supervisors = self.supervisors.lock().unwrap_or_else(PoisonError::into_inner);
+        let request_restart = group.and_then(|group| supervisors.get(&group));
+        request_restart.map(|request| request()).is_some()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupName, ServiceStatus>> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        self.services.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for ServiceRegistry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceRegistry").field("services", &self.services).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,138 @@
+//! Maps topic names to ids and back.
+//!
+//! A read-write lock, because every publish reads the table and only a new topic changes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{PoisonError, RwLock};
+
+use tidings_types::disk_share::DiskShares;
+use tidings_types::effect::Refused;
+use tidings_types::id::TopicId;
+use tidings_types::name::TopicName;
+
+use crate::messages::instance_question::VisibleTopic;
+
+/// Topic names and ids that this node knows.
+#[derive(Debug, Default)]
+pub(crate) struct TopicTable {
+    inner: RwLock<Inner>,
+    /// Services of this process that have published to each topic, and `http` for clients.
+    publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
+    /// The topics whose scheduled events have used up their quota, and the shares of the disk.
+    limits: RwLock<(BTreeSet<TopicId>, DiskShares)>,
+    /// Spares each publish that lock.
+    is_any_share_used_up: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    ids: BTreeMap<TopicName, TopicId>,
+    names: BTreeMap<TopicId, TopicName>,
+    /// The topics that this instance may only read. Publishers do not find them, so they ask the leader and
+    /// get its refusal.
+    read_only: BTreeMap<TopicId, TopicName>,
+}
+
+impl TopicTable {
+    pub(crate) fn id(&self, name: &TopicName) -> Option<TopicId> {
+        self.read(|inner| inner.ids.get(name).copied())
+    }
+
+    pub(crate) fn contains(&self, id: TopicId) -> bool {
+        self.read(|inner| inner.names.contains_key(&id))
+    }
+
+    pub(crate) fn name(&self, id: TopicId) -> Option<TopicName> {
+        self.read(|inner| inner.names.get(&id).or_else(|| inner.read_only.get(&id)).cloned())
+    }
+
+    pub(crate) fn names(&self) -> Vec<TopicName> {
+        self.read(|inner| inner.names.values().chain(inner.read_only.values()).cloned().collect())
+    }
+
+    /// Takes the leader's answer to an instance that has asked for these topics.
+    pub(crate) fn renew(&self, asked: &BTreeSet<TopicName>, visible: Vec<VisibleTopic>) {
+        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        inner.ids.retain(|name, _| !asked.contains(name));
+        inner.names.retain(|_, name| !asked.contains(name));
+        for VisibleTopic { name, id, may_publish } in visible {
+            if may_publish {
+                inner.names.insert(id, name.clone());
+                inner.ids.insert(name, id);
+            } else {
+                inner.read_only.insert(id, name);
+            }
+        }
+    }
+
+    pub(crate) fn insert(&self, name: TopicName, id: TopicId) {
+        // A panic cannot leave the maps half-changed, so a poisoned lock is safe to use.
+        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        inner.names.insert(id, name.clone());
+        inner.ids.insert(name, id);
+    }
+
+    pub(crate) fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
+        let mut inner = Inner::default();
+        for (name, id) in topics {
+            inner.names.insert(id, name.clone());
+            inner.ids.insert(name, id);
+        }
+        *self.inner.write().unwrap_or_else(PoisonError::into_inner) = inner;
+    }
+
+    pub(crate) fn remove(&self, id: TopicId) {
+        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(name) = inner.names.remove(&id) {
+            inner.ids.remove(&name);
+        }
+        drop(inner);
+        self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+    }
+
+    /// Checks that a topic takes further events, or further scheduled events.
+    pub(crate) fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+        if !is_scheduled && !self.is_any_share_used_up.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (full_schedules, shares) = &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        if is_scheduled && full_schedules.contains(&topic) {
+            return Err(Refused::ScheduleFull);
+        }
+        shares.check_topic(topic, is_scheduled)
+    }
+
+    /// This is cheap if nothing has changed.
+    pub(crate) fn set_limits(&self, full_schedules: &BTreeSet<TopicId>, shares: &DiskShares) {
+        let known = self.limits.read().unwrap_or_else(PoisonError::into_inner);
+        if (&known.0, &known.1) != (full_schedules, shares) {
+            drop(known);
+            *self.limits.write().unwrap_or_else(PoisonError::into_inner) =
+                (full_schedules.clone(), shares.clone());
+            self.is_any_share_used_up.store(!shares.used_up.is_empty(), Ordering::Relaxed);
+        }
+    }
+
+    /// Records a publisher of a topic. This is cheap if the publisher is already known.
+    pub(crate) fn add_publisher(&self, topic: TopicId, publisher: &str) {
+        let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
+        if known.get(&topic).is_some_and(|publishers| publishers.contains(publisher)) {
+            return;
+        }
+        drop(known);
+        let mut publishers = self.publishers.write().unwrap_or_else(PoisonError::into_inner);
+        publishers.entry(topic).or_default().insert(publisher.to_owned());
+    }
+
+    /// The publishers of each topic that still exists.
+    pub(crate) fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let publishers = self.publishers.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let named = publishers.into_iter();
+        named.filter_map(|(topic, of)| Some((self.name(topic)?.to_string(), of))).collect()
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&Inner) -> T) -> T {
+        read(&self.inner.read().unwrap_or_else(PoisonError::into_inner))
+    }
+}
