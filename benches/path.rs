@@ -23,7 +23,7 @@ use tidings_core::worker_batches::{
     BatchId, BatchReport, Delivery, DeliveryResult, Outcome, WorkerBatches,
 };
 use tidings_replica::Proposal;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::effect::{Accepted, BatchReply, Effect, OffsetRange};
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{

@@ -18,7 +18,7 @@ const LAYERS: [(&str, &str); 25] = [
     ("runtime/base/resources", "tidings-resources"),
     ("runtime/storage/log", "tidings-log"),
     ("runtime/storage/store", "tidings-store"),
-    ("runtime/storage/state", "tidings-state"),
+    ("runtime/storage/state-machine", "tidings-state-machine"),
     ("runtime/storage/replica", "tidings-replica"),
     ("runtime/storage/backup", "tidings-backup"),
     ("runtime/engine/core", "tidings-core"),
@@ -154,7 +154,7 @@ fn crates_use_only_those_below() {
     // The fuzz targets and the benchmarks may use every crate.
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
-        let cores = ["types", "checker", "log", "store", "state", "replica", "core"];
+        let cores = ["types", "checker", "log", "store", "state-machine", "replica", "core"];
         let below: Vec<_> = match rank {
             None if folder == "tests/sim" => LAYERS
                 .map(|(_, package)| package)

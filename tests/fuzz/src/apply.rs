@@ -1,7 +1,7 @@
 //! Applies arbitrary entries to the state machine.
 
 use bytes::Bytes;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::offset::LogIndex;
 
 use super::split::parts;

@@ -1,6 +1,6 @@
 //! Bincode of our own types: commands, and the state in a checkpoint.
 
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::layout::command::Command;
 
 /// A decoded value encodes to itself, and a decoded state can be encoded.

@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// The applied state.
-    pub fn state(&self) -> &tidings_state::StateMachine {
+    pub fn state(&self) -> &tidings_state_machine::StateMachine {
         self.replica.state()
     }
 

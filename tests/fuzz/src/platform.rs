@@ -11,7 +11,7 @@ use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResul
 use tidings_core::{Input, Message, Output, Parts, Process, member};
 use tidings_log::{MemoryDisk, Writer};
 use tidings_replica::{RecoveredLog, Replica, ReplicaOptions, StepTime};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId, WorkerId};

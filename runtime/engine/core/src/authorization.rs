@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};

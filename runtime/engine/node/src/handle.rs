@@ -30,7 +30,7 @@ use ractor::ActorRef;
 use tidings_core::Leader;
 pub use tidings_replica::CommitMark;
 use tidings_replica::{Replica, StateExport};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::IdMaker;

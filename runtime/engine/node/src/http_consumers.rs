@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidings_link::instances::Secret;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};

@@ -10,7 +10,7 @@ use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reader::StoredEvent;
 use tidings_node::shared::bridge_status::bridge_name;
-use tidings_state::TopicView;
+use tidings_state_machine::TopicView;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadLetter;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidings_api::{CredentialInfo, IssuedCredential, time_text};
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::lifecycle::instance::Secret;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Credential, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
 use tidings_types::name::CredentialName;

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use tidings_api::{DeadLetterInfo, EventInfo, time_text};
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::{EventState, StateMachine};
+use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};

@@ -10,7 +10,7 @@ use tidings_api::{
 };
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reader::FORGET_SEARCH_BYTES;
-use tidings_state::{GroupView, StateMachine, StateTotals, SubscriptionView};
+use tidings_state_machine::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;

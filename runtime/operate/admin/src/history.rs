@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{HistoryInfo, HistoryTotals};
-use tidings_state::{GroupView, TopicView};
+use tidings_state_machine::{GroupView, TopicView};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::seam::millis;
 

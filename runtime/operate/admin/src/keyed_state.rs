@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tidings_api::{KeyStateInfo, StateEditInfo, TimerInfo, json};
 use tidings_core::StateEdit;
 use tidings_node::error::ReadError;
-use tidings_state::{EventState, GroupView, StateMachine};
+use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_store::Page;
 use tidings_types::id::GroupId;
 use tidings_types::layout::row::{Row, RowTimer};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
 use tidings_types::name::{CredentialName, TIMER_TOPIC_PREFIX, TopicName, TopicSource, service_of};

@@ -13,7 +13,7 @@ use tidings_node::error::CallError;
 use tidings_node::handle::reports::{BlockedThreads, NodeReport};
 use tidings_node::telemetry::observer::IncidentKind;
 use tidings_replica::Replica;
-use tidings_state::{GroupView, LossRecord, StateMachine, TopicView};
+use tidings_state_machine::{GroupView, LossRecord, StateMachine, TopicView};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;

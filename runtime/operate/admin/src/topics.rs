@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::{GroupView, StateMachine, TopicView};
+use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;

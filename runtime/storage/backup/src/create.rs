@@ -8,7 +8,7 @@ use std::num::NonZeroUsize;
 use bytes::Bytes;
 use tidings_log::{ArchiveFile, ArchiveSet, Identity};
 use tidings_replica::{CommitMark, StateExport};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
 

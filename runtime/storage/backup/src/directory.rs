@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, small_file};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 
 use crate::error::{BackupError, failed};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_log::{Disk, Identity, ReadError, ReadOnlyLog, Reader};
 use tidings_replica::{RecoveredLog, apply_whole_log};
-use tidings_state::{StateMachine, TopicView};
+use tidings_state_machine::{StateMachine, TopicView};
 use tidings_store::Store;
 use tidings_types::limits::ARCHIVE_FILE_BYTES;
 use tidings_types::offset::{LogIndex, Term};

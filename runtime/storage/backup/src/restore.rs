@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidings_log::{ArchiveFile, Disk, Identity, LogOptions, OpenError, Restore};
 use tidings_replica::first_checkpoint;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::{Store, WriteBatch};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 

@@ -12,7 +12,7 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_replica::{EntriesExport, StateExport};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::{ExportedPage, WriteBatch};
 use tidings_types::effect::Effect;
 use tidings_types::offset::LogIndex;

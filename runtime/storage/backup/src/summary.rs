@@ -1,7 +1,7 @@
 //! The content of a state in numbers, and the progress of copying its events.
 
 use serde::{Deserialize, Serialize};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
 
 /// Is told how many bytes are done, and about how many there are.

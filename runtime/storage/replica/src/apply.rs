@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use tidings_log::{Log, TopicStarts};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::Effect;
 use tidings_types::layout::entry::stored_ms;

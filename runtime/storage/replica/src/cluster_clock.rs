@@ -97,7 +97,7 @@ fn micros(ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tidings_state::StateMachine;
+    use tidings_state_machine::StateMachine;
     use tidings_types::effect::{Effect, Refused};
     use tidings_types::event::NewEvent;
     use tidings_types::id::{NodeId, ProducerId, Sequence, TopicId};

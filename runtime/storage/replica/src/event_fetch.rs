@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use tidings_log::{Archive, Block};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
 use tidings_types::limits::ARCHIVE_FILE_BYTES;
 use tidings_types::offset::Offset;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use thiserror::Error;
 use tidings_log::{ArchiveFile, Block, Checkpoint, Entry, Persisted, WriteJob};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::ExportedPage;
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
 use tidings_types::id::{NodeId, Token, TopicId};

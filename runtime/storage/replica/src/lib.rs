@@ -1,7 +1,7 @@
 //! One Raft replica as a pure step from inputs to outputs.
 //!
 //! The crate combines raft-rs (consensus without I/O or a clock) with `tidings-log` and
-//! `tidings-state`. The driver of a [`Replica`] writes, sends and provides the time; the simulator
+//! `tidings-state-machine`. The driver of a [`Replica`] writes, sends and provides the time; the simulator
 //! drives several in one thread. No type of raft-rs is visible outside of this crate.
 
 // In reading order; each module uses only the modules above it.

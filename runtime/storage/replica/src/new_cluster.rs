@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidings_log::{Checkpoint, HardState};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::{Store, StoreError, WriteBatch};
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::offset::{LogIndex, Term};

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use thiserror::Error;
 use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
 use tidings_types::layout::Malformed;
@@ -41,7 +41,7 @@ pub struct RecoveredLog {
 pub enum OpenError {
     /// The state in the checkpoint cannot be decoded.
     #[error("invalid state in the checkpoint: {0}; replace this node")]
-    State(#[from] tidings_state::DecodeError),
+    State(#[from] tidings_state_machine::DecodeError),
     /// The membership in the checkpoint, or an entry, is malformed.
     #[error("{0}; replace this node, or use the version that wrote it")]
     Malformed(#[from] Malformed),

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Reader, TailCut};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::{CommandReply, Effect};

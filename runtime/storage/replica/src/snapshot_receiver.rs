@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use tidings_log::{Checkpoint, checkpoint};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::offset::{LogIndex, Term};
 
 use crate::event_fetch::EventFetch;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tidings_log::ArchiveFile;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::ExportedPage;
 use tidings_types::id::NodeId;
 use tidings_types::offset::{LogIndex, Offset};

@@ -32,7 +32,7 @@ pub struct StateExport {
     pub last_write: LogIndex,
     /// Wall time in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The result of [`StateMachine::encode`](tidings_state::StateMachine::encode).
+    /// The result of [`StateMachine::encode`](tidings_state_machine::StateMachine::encode).
     #[serde(skip)]
     pub state: Bytes,
 }

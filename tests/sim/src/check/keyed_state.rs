@@ -9,7 +9,7 @@ use std::mem;
 
 use bytes::Bytes;
 use tidings_core::StateEdit;
-use tidings_state::StateTotals;
+use tidings_state_machine::StateTotals;
 use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::store::{StoreWrite, Table};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::ProducerId;

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use tidings_log::MemoryDisk;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 use tidings_types::effect::Effect;
 use tidings_types::id::TopicId;

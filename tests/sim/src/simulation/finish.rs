@@ -5,7 +5,7 @@ use tidings_checker::history::HistoryEvent;
 use tidings_core::Leader;
 use tidings_log::Block;
 use tidings_replica::Replica;
-use tidings_state::GroupView;
+use tidings_state_machine::GroupView;
 use tidings_store::StoreError;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::DeadReason;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tidings_core::Input;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, GroupStart};

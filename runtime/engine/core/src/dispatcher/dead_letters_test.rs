@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tidings_state::EventState;
+use tidings_state_machine::EventState;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::{DeadLetterCount, DeadLetterRow, DeadLetterTotals};

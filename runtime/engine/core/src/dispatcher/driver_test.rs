@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_log::Block;
 use tidings_replica::Proposal;
-use tidings_state::{EventState, StateMachine};
+use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::effect::{Accepted, Effect, OffsetRange, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_state::EventState;
+use tidings_state_machine::EventState;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;

@@ -1,6 +1,6 @@
 //! The guarantees of the dispatcher, under random faults.
 
-use tidings_state::SubscriptionView;
+use tidings_state_machine::SubscriptionView;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;

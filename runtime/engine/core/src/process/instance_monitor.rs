@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::limits::INSTANCE_SILENT_MAX;

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::time::Duration;
 
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_log::{Identity, LogOptions, MemoryDisk};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::event::NewEvent;

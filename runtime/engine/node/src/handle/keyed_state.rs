@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_store::{Read, Store};
 use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};

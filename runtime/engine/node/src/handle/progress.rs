@@ -1,6 +1,6 @@
 //! The progress of groups, for routes that wait and for readers that commit to another system.
 
-use tidings_state::{EventState, StateMachine};
+use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::layout::acks::AckRange;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;

@@ -9,7 +9,7 @@ use tidings_core::task::scheduled::read_earliest;
 use tidings_log::{Block, Reader, TailRead};
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
-use tidings_state::TopicView;
+use tidings_state_machine::TopicView;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};

@@ -32,7 +32,7 @@ use tidings_replica::{
     RecoveredLog, Replica as ReplicaCore, ReplicaOptions, StepTime, TimeoutProfile,
 };
 use tidings_resources::descriptors;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tidings_link::instances::{End, Sender};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::Verifier;
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::name::{GroupName, service_of};

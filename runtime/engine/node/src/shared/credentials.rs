@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_link::instances::Secret;
-use tidings_state::{Credentials, StateMachine};
+use tidings_state_machine::{Credentials, StateMachine};
 use tidings_types::credential::Credential;
 use tidings_types::name::CredentialName;
 use tidings_types::seam::Clock;

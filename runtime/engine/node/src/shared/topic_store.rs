@@ -13,7 +13,7 @@ use std::fmt;
 use std::pin::Pin;
 
 use tidings_core::error::PublishError;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::headers::Origin;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidings_api::DeadLetterInfo;
-use tidings_state::GroupView;
+use tidings_state_machine::GroupView;
 use tidings_types::layout::dead_letter::DeadLetterKey;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;

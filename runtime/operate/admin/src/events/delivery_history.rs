@@ -12,7 +12,7 @@ use tidings_api::{
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::reader::StoredEvent;
-use tidings_state::{EventState, GroupView, StateMachine};
+use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::reader::StoredEvent;
-use tidings_state::{StateMachine, TopicView};
+use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::event::id_time_ms;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;

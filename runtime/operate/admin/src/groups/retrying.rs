@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use tidings_api::RetryingEventInfo;
 use tidings_node::error::{CallError, CommandError};
-use tidings_state::{RetryingEventView, StateMachine};
+use tidings_state_machine::{RetryingEventView, StateMachine};
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::control::Suspension;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::dead_letter::DeadLetterCount;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidings_api::{IncidentInfo, ProblemInfo, printable, time_text};
-use tidings_state::{Loss, LossCause, LossRecord};
+use tidings_state_machine::{Loss, LossCause, LossRecord};
 use tidings_types::name::service_of;
 
 use crate::problems::text::{count, problem};

@@ -2,7 +2,7 @@
 
 use tidings_api::{GroupInfo, IncidentInfo, ProblemInfo};
 use tidings_config::quantity::show_rounded_size;
-use tidings_state::HeldBack;
+use tidings_state_machine::HeldBack;
 use tidings_types::limits::SEGMENT_BYTES;
 
 use crate::problems::text::{count, problem};

@@ -12,7 +12,7 @@ use tidings_api::{
 };
 use tidings_node::handle::reports::ServiceSummary;
 use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX};

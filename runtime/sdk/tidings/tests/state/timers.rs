@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidings::prelude::*;
 use tidings::publish::RawEvent;
 use tidings_admin::NodeInternals;
-use tidings_state::StateTotals;
+use tidings_state_machine::StateTotals;
 use tidings_types::layout::row::Row;
 use tidings_types::store::Table;
 use tidings_types::timer::FiredTimer;

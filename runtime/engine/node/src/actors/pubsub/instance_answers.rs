@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tidings_replica::Replica;
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
 use tidings_types::disk_share::Holder;
 use tidings_types::id::{GroupId, NodeId};

@@ -2,7 +2,7 @@
 
 use tidings_core::worker_batches::{BatchReport, DeliveryResult};
 use tidings_core::{Leader, Note};
-use tidings_state::StateMachine;
+use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::FailureClass;
