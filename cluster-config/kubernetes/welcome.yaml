@@ -56,7 +56,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
             timeoutSeconds: 2
-          # No limit on CPU: a throttled instance can miss its lease.
+          # No limit on CPU: a throttled instance can miss its member lease.
           resources:
             requests: {cpu: 100m, memory: 64Mi}
           securityContext:

@@ -84,7 +84,7 @@ pub(crate) enum ProcessEvent {
     LinkDown { link: u64, is_reset: bool },
     /// The process's services join their groups.
     Join,
-    /// A worker is notified, because its process has a lease again.
+    /// A worker is notified, because its process has a member lease again.
     Notify { worker: WorkerKey },
     /// The handler of a worker returns.
     Handled { worker: WorkerKey, run: u64 },

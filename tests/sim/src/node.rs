@@ -147,7 +147,7 @@ pub(crate) struct OpenCall {
 pub(crate) struct Running {
     pub(crate) process: Process<Caller>,
     /// Until when its workers may start events. Set after the outputs of a step, as in a real node.
-    pub(crate) lease_end: Duration,
+    pub(crate) member_lease_end: Duration,
     /// Inputs that it has not handled yet, like messages to an actor.
     pub(crate) inputs: VecDeque<Input<Caller>>,
     /// Time of the next wake-up.

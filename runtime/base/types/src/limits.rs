@@ -293,7 +293,7 @@ pub const TIMER_STEP_EVENTS: usize = 1_024;
 /// Bytes of their events.
 pub const TIMER_STEP_BYTES: usize = 256 * KIB;
 /// Bytes of the rows that the leader loads for one group, and again of the outcomes that it has not committed.
-pub const ROWS_BYTES_MAX: usize = 32 * MIB;
+pub const GROUP_ROWS_BYTES_MAX: usize = 32 * MIB;
 /// Reads of keyed state that the leader does for instances at a time. Further reads are repeated.
 pub const INSTANCE_READS_MAX: usize = 512;
 /// Keys whose rows are read at a time.
@@ -375,11 +375,11 @@ pub const RESUME_PART_BYTES_MAX: usize = 256 * KIB;
 
 const _: () = assert!(
     LEADER_LEASE.as_millis() + MEMBER_LEASE.as_millis() < MEMBER_TIMEOUT.as_millis(),
-    "leases granted by a former leader must expire before the next leader removes a member"
+    "member leases granted by a former leader must expire before the next leader removes a member"
 );
 const _: () = assert!(
     3 * PING_INTERVAL.as_millis() <= MEMBER_LEASE.as_millis() - IDLE_PING_INTERVAL.as_millis(),
-    "a lease must outlast a few lost pings"
+    "a member lease must outlast a few lost pings"
 );
 const _: () = assert!(
     PING_INTERVAL.as_millis() < CHECK_DELAYED_AFTER.as_millis()

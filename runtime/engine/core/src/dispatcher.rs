@@ -318,10 +318,10 @@ impl Dispatcher {
 
     /// Stops delivery to a group until it is released, moved by a seek, or a new term starts. Used
     /// to wait until nothing is in flight.
-    pub(crate) fn set_suspended(&mut self, now: Clocks, group: GroupId, is_suspended: bool) {
+    pub(crate) fn set_on_hold(&mut self, now: Clocks, group: GroupId, is_on_hold: bool) {
         self.step(now, |this| {
             if this.groups.contains_key(&group) {
-                this.mark_dirty(group).is_suspended = is_suspended;
+                this.mark_dirty(group).is_on_hold = is_on_hold;
             }
         });
     }

@@ -1,7 +1,7 @@
 //! Failure detector: removes group members that stop sending pings.
 //!
 //! The detector runs beside the dispatcher of the leader, on the node's monotonic clock. A member
-//! without a ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its lease has expired: it
+//! without a ping for [`MEMBER_TIMEOUT`] is removed by a command. By then its member lease has expired: it
 //! starts events only for [`MEMBER_LEASE`](tidings_types::limits::MEMBER_LEASE) after it sent a
 //! ping that got a reply, and pings get replies only while the leader lease is valid.
 //!

@@ -64,10 +64,10 @@ pub enum Input<R> {
     /// The handlers run again, so the process joins the group again.
     HandlersUnblocked(GroupId),
     /// Stops delivery to a group until it is released, a seek is applied, or a new term starts.
-    SuspendDelivery {
+    HoldDelivery {
         group: GroupId,
         /// `false` releases the group.
-        is_suspended: bool,
+        is_on_hold: bool,
     },
     /// A link to another process is open. Any earlier link to the same node was closed first.
     LinkUp {

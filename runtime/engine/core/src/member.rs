@@ -15,7 +15,7 @@
 //! after [`RETURN_AFTER`] in the queue or at a worker, the unstarted events of a batch return to the
 //! leader.
 //!
-//! The lease: a worker starts an event only before its lease ends. The leader removes a
+//! The member lease: a worker starts an event only before this lease ends. The leader removes a
 //! silent member only when that lease has long expired.
 //! A removed member finishes its running events. When it has joined again, the leader decides whether they count.
 //!
@@ -138,7 +138,7 @@ impl Member {
     }
 
     /// Until when workers may start events, by the monotonic clock of this process.
-    pub(crate) fn lease_end(&self) -> Duration {
+    pub(crate) fn member_lease_end(&self) -> Duration {
         let Some(timeout_factor) = self.timeout_factor else { return Duration::MAX };
         self.lease_start.map_or(Duration::ZERO, |sent| sent + MEMBER_LEASE * timeout_factor)
     }

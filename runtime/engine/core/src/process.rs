@@ -41,7 +41,7 @@ mod requests;
 
 mod scheduled;
 
-mod scheduler;
+mod releaser;
 
 mod throttling;
 
@@ -49,7 +49,7 @@ mod throttling;
 mod process_test;
 
 #[cfg(test)]
-mod scheduler_test;
+mod releaser_test;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -79,8 +79,8 @@ use crate::process::instance_monitor::InstanceMonitor;
 use crate::process::leader::LeaderSearch;
 use crate::process::memberships::GroupMemberships;
 use crate::process::publish_rates::PublishRates;
+use crate::process::releaser::Releaser;
 use crate::process::requests::{Requester, Requests};
-use crate::process::scheduler::Scheduler;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
 use crate::session::{SessionId, ToLeader, ToMember};
 use crate::task::{Done, EventRead, ReadResult, StoreResult, Task};
@@ -106,8 +106,8 @@ pub struct Parts {
     pub incarnation: Incarnation,
     /// The replica, and the outputs of opening it. A service instance has no replica.
     pub replica: Option<(Box<Replica>, Vec<ReplicaOutput>)>,
-    /// Scales the leases between processes: 1, or more for longer timeouts. `None` if there are no
-    /// other processes, so that leases are not needed.
+    /// Scales the member leases: 1, or more for longer timeouts. `None` if there are no
+    /// other processes, so that member leases are not needed.
     pub timeout_factor: Option<u32>,
     /// The events that the last process of this node was handling when it crashed.
     pub poison_events: Vec<PoisonEvent>,
@@ -146,7 +146,7 @@ pub struct Process<R> {
     poison_events: Vec<PoisonEvent>,
     /// When they are reported again, unless there is a reply.
     report_crash_at: Duration,
-    scheduler: Scheduler,
+    releaser: Releaser,
     /// When the last process of this node is removed from the groups that this process has not
     /// joined. `None` if that is done, or if the failure detector does it.
     leave_former_at: Option<Duration>,
@@ -178,9 +178,9 @@ enum Work {
     /// A message from the member of another process.
     FromMember(NodeId, SessionId, ToLeader),
     MemberDisconnected(NodeId, SessionId),
-    SuspendDelivery {
+    HoldDelivery {
         group: GroupId,
-        is_suspended: bool,
+        is_on_hold: bool,
     },
     Throttle {
         group: GroupId,
@@ -257,7 +257,7 @@ impl<R> Process<R> {
             drain: Drain::No,
             poison_events,
             report_crash_at: now.mono,
-            scheduler: Scheduler::default(),
+            releaser: Releaser::default(),
             leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
             dispatcher: Dispatcher::new(Token::new(1))
                 .with_payload_bytes(payload_bytes)
@@ -295,9 +295,9 @@ impl<R> Process<R> {
         others.fold(self.tick_at.min(self.wake_at), Duration::min)
     }
 
-    /// Until when workers may start events, because this process has a lease from the leader.
-    pub fn lease_end(&self) -> Duration {
-        self.member.lease_end()
+    /// Until when workers may start events, because this process has a member lease from the leader.
+    pub fn member_lease_end(&self) -> Duration {
+        self.member.member_lease_end()
     }
 
     /// Whether no event of a group is in flight and every outcome is committed. Dead letters that
@@ -355,8 +355,8 @@ impl<R> Process<R> {
             Input::Member(input) => self.service_input(input),
             Input::HandlersBlocked(group) => self.handlers_blocked(group),
             Input::HandlersUnblocked(group) => self.memberships.unblock(group),
-            Input::SuspendDelivery { group, is_suspended } => {
-                self.work.push_back(Work::SuspendDelivery { group, is_suspended });
+            Input::HoldDelivery { group, is_on_hold } => {
+                self.work.push_back(Work::HoldDelivery { group, is_on_hold });
             }
             Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
             Input::LinkUp { peer, version } => self.search.link_up(peer, version),
@@ -408,7 +408,7 @@ impl<R> Process<R> {
     }
 
     /// Repeats until the producer and the replica have no more messages for each other. Then the
-    /// scheduler has its turn.
+    /// releaser has its turn.
     fn exchange_messages(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         for _ in 0..ROUNDS_MAX {
             if !self.is_stopping {
@@ -416,7 +416,7 @@ impl<R> Process<R> {
             }
             self.flush_producer(now, out);
             if self.proposals.is_empty() {
-                return self.run_scheduler(now, out);
+                return self.run_releaser(now, out);
             }
             let proposals = std::mem::take(&mut self.proposals);
             self.step_replica(now, ReplicaInput::Propose(proposals), out);
@@ -529,7 +529,7 @@ impl<R> Process<R> {
             self.producer.batch_replied(now.mono, result.clone());
         }
         if self.leader() == Leader::This {
-            self.scheduler.apply_effects(&effects);
+            self.releaser.apply_effects(&effects);
         }
         self.work.push_back(Work::Effects(effects, 0));
     }
@@ -585,7 +585,7 @@ impl<R> Process<R> {
         }
         self.work.retain(Work::is_for_member);
         if let Some(replica) = &self.replica {
-            self.scheduler.reset(replica.state());
+            self.releaser.reset(replica.state());
         }
         if !is_leader {
             self.dispatcher.stop_leading();

@@ -116,15 +116,18 @@ impl WorkerBatches {
     }
 
     /// Starts the next event. Returns `None` if the worker has nothing to start, or if its process has
-    /// no lease. Then it [reports](Self::take_report), and waits until it is notified.
+    /// no member lease. Then it [reports](Self::take_report), and waits until it is notified.
     ///
     /// Later events of a key that failed in this batch are left out, and return as not started. A
     /// handler that takes several events at once calls this several times before the first
     /// [`finish`](Self::finish).
-    pub fn next(&mut self, now: Duration, has_lease: bool) -> Option<Delivery> {
+    pub fn next(&mut self, now: Duration, has_member_lease: bool) -> Option<Delivery> {
         // Outcomes must keep the order of delivery, so no event is left out while another event
         // runs.
-        if !has_lease || self.is_closed || (!self.running.is_empty() && self.peek().is_none()) {
+        if !has_member_lease
+            || self.is_closed
+            || (!self.running.is_empty() && self.peek().is_none())
+        {
             return None;
         }
         while let Some(mut delivery) = self.rest.pop_front() {

@@ -38,7 +38,7 @@ pub(crate) struct Link {
     round_trip: Option<Duration>,
 
     /// Silence is counted in ticks: a process that is suspended does not tick, so that afterwards
-    /// it does not take its own pause for the silence of all other nodes.
+    /// it does not take that time for the silence of all other nodes.
     n_silent_ticks: u32,
     n_silent_ticks_max: u32,
     n_ticks_since_ping: u32,

@@ -51,7 +51,7 @@ use crate::shared::credentials::CredentialTable;
 use crate::shared::decode_failures::DecodeFailures;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
-use crate::shared::member_lease::WorkerLease;
+use crate::shared::member_lease::MemberLease;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
 use crate::shared::service_failure::ServiceFailure;
@@ -116,7 +116,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
     pub(crate) running: Arc<RunningFile>,
-    pub(crate) lease: Arc<WorkerLease>,
+    pub(crate) member_lease: Arc<MemberLease>,
     /// The links to other nodes; `None` on a lone node.
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
     /// The carrier of an instance; `None` in a node.
@@ -125,7 +125,7 @@ pub(crate) struct Shared {
     pub(crate) instances: InstanceLinks,
     /// Set once this node listens for instances.
     pub(crate) instances_address: OnceLock<SocketAddr>,
-    /// Scales the leases between processes; `None` if no other process can run a group.
+    /// Scales the member leases; `None` if no other process can run a group.
     pub(crate) timeout_factor: Option<u32>,
     /// The latest error of an instance, for its report.
     pub(crate) last_error: Mutex<Option<LastError>>,

@@ -95,7 +95,7 @@ fn gather<'a, S>(
     while may_have_more && started_events.len() < size {
         let next = events.peek().filter(is_first_attempt);
         let Some(next) = next.and_then(|next| start(next, events)) else { break };
-        // Without a lease, no further event may start.
+        // Without a member lease, no further event may start.
         if events.next().is_none() {
             break;
         }

@@ -106,7 +106,7 @@ enum Writer {
     /// The publishers that schedule events of a topic.
     Topic(TopicId),
     /// The leader, which removes due and cancelled events of all topics.
-    Scheduler,
+    Releaser,
 }
 
 /// Shares the write buffers of the stores among the writers of rows.
@@ -154,7 +154,7 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
             Command::Schedule { records } => {
                 return Some((Writer::Topic(Records::parse(records.into()).ok()?.topic), true));
             }
-            Command::RemoveScheduled { .. } => return Some((Writer::Scheduler, true)),
+            Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
             Command::AddDeadLetter { dead_letter, .. }
             | Command::AddDeadLetterEmitting { dead_letter, .. } => (dead_letter.group, true),
             Command::FireTimers { group, .. }

@@ -123,7 +123,7 @@ mod tests {
 
     /// An offer on its way can create another leader at any time.
     #[test]
-    fn offer_suspends_the_lease_until_a_later_heartbeat() {
+    fn offer_interrupts_the_lease_until_a_later_heartbeat() {
         let three = conf(&[1, 2, 3], &[]);
         let mut leader_lease = LeaderLease::default();
         let is_valid = |leader_lease: &LeaderLease, now| {

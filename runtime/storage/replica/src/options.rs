@@ -48,7 +48,7 @@ pub enum TimeoutProfile {
 }
 
 impl TimeoutProfile {
-    /// How much longer leases are than with normal timeouts.
+    /// How much longer the leader lease and member leases are than with normal timeouts.
     pub const fn factor(self) -> u32 {
         match self {
             Self::Normal => 1,

@@ -20,7 +20,7 @@ use crate::row_fetch::RowStep;
 use crate::snapshot_receiver::{Fetch, SnapshotContents, SnapshotReceiver};
 use crate::snapshot_sender::{SenderTick, SnapshotSender};
 use crate::snapshot_wire::{
-    self, EVENTS_BYTES_MAX, PART_BYTES_MAX, ROWS_BYTES_MAX, SnapshotMessage, SnapshotPayload,
+    self, EVENTS_BYTES_MAX, PART_BYTES_MAX, ROW_PAGE_BYTES_MAX, SnapshotMessage, SnapshotPayload,
     Wanted,
 };
 use crate::wire;
@@ -87,7 +87,7 @@ impl SnapshotTransfers {
                 DiskTask::ReadEvents { topic, events, max_bytes: EVENTS_BYTES_MAX }
             }
             (Some(Wanted::Rows { start }), _) => {
-                DiskTask::ExportRows { start, max_bytes: ROWS_BYTES_MAX }
+                DiskTask::ExportRows { start, max_bytes: ROW_PAGE_BYTES_MAX }
             }
             (None, Some(at)) => {
                 DiskTask::ReadCheckpoint { index: sender.position.0, at, max_bytes: PART_BYTES_MAX }

@@ -30,7 +30,7 @@ pub(crate) const PART_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 256 * 102
 /// Bytes of events in one message, unless a single section is larger.
 pub(crate) const EVENTS_BYTES_MAX: usize = if cfg!(test) { 32 * 1024 } else { 1024 * 1024 };
 /// Bytes of rows in one message, besides its last row.
-pub(crate) const ROWS_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
+pub(crate) const ROW_PAGE_BYTES_MAX: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 /// Maximum size of the file: the state, the membership and the local part of the leader.
 pub(crate) const SNAPSHOT_BYTES_MAX: u64 = CHECKPOINT_BYTES_MAX as u64 + 32 * 1024 * 1024;
 

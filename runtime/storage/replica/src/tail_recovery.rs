@@ -9,7 +9,7 @@
 //!   asking ──▶ catching up ──▶ recovered
 //! ```
 //!
-//! - While it asks, it takes no part in Raft. It needs the report of a leader with a lease, or the
+//! - While it asks, it takes no part in Raft. It needs the report of a holder of the leader lease, or the
 //!   reports
 //!   of all other voters: the most up-to-date of their logs has every committed entry.
 //! - That log is its target. While it catches up, it follows a leader, and votes only for candidates
@@ -28,7 +28,7 @@ pub(crate) struct ReplicaReport {
     /// The end of its log, or zero if it does not know that it is a voter.
     pub(crate) end: LogEnd,
     /// Whether it leads, and no other replica can.
-    pub(crate) has_lease: bool,
+    pub(crate) has_leader_lease: bool,
     /// The voters as far as it knows, and the applied entry from which it knows them.
     pub(crate) voters: BTreeSet<u64>,
     pub(crate) applied: u64,
@@ -114,7 +114,7 @@ impl TailRecovery {
 
     /// Each target is safe by itself. The lowest is kept, because logs grow meanwhile.
     fn update_target(&mut self) {
-        let of_leaders = self.reports.values().filter(|it| it.has_lease).map(|it| it.end);
+        let of_leaders = self.reports.values().filter(|it| it.has_leader_lease).map(|it| it.end);
         let is_complete = self.voters().next().is_some() && self.missing().next().is_none();
         let ends = self.voters().filter_map(|voter| self.reports.get(&voter)).map(|it| it.end);
         let of_all = is_complete.then(|| ends.max().unwrap_or_default());
@@ -148,7 +148,7 @@ mod tests {
     fn leader_with_a_lease_is_enough_and_its_growing_log_does_not_move_the_target() {
         let mut recovery = recovery();
         for index in [12, 20] {
-            recovery.add_report(1, ReplicaReport { has_lease: true, ..report((5, index)) });
+            recovery.add_report(1, ReplicaReport { has_leader_lease: true, ..report((5, index)) });
             assert_eq!(recovery.target(), Some((5, 12)));
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn missing_voter_is_awaited_again_if_the_leader_loses_its_last_entries() {
         let mut recovery = recovery();
-        recovery.add_report(1, ReplicaReport { has_lease: true, ..report((5, 12)) });
+        recovery.add_report(1, ReplicaReport { has_leader_lease: true, ..report((5, 12)) });
         recovery.add_report(1, report((5, 11)));
         assert_eq!(recovery.awaited(), [3]);
         recovery.exclude([3]);

@@ -73,7 +73,7 @@ impl Simulation {
         let mut out = Vec::new();
         let process = Process::new(parts, self.now(at), &mut out);
         self.node_mut(at).running = Some(Running {
-            lease_end: process.lease_end(),
+            member_lease_end: process.member_lease_end(),
             process,
             inputs: VecDeque::new(),
             wakes_at_us: None,

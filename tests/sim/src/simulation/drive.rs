@@ -50,7 +50,7 @@ impl Simulation {
             }
             self.invalidate_without_room(at);
             let has_delivered = self.deliver(at);
-            self.update_lease(at);
+            self.update_member_lease(at);
             if !has_delivered && is_done {
                 break;
             }
@@ -60,12 +60,13 @@ impl Simulation {
         }
     }
 
-    /// Workers that have found the lease expired are notified once there is a new lease.
-    fn update_lease(&mut self, at: usize) {
+    /// Workers that have found the member lease expired are notified once there is a new member lease.
+    fn update_member_lease(&mut self, at: usize) {
         let now = self.mono(at);
         let Some(running) = self.running_mut(at) else { return };
-        let earlier = std::mem::replace(&mut running.lease_end, running.process.lease_end());
-        if earlier != running.lease_end && earlier <= now {
+        let earlier =
+            std::mem::replace(&mut running.member_lease_end, running.process.member_lease_end());
+        if earlier != running.member_lease_end && earlier <= now {
             let workers: Vec<_> = running.workers.keys().copied().collect();
             for worker in workers {
                 self.schedule(at, 0, ProcessEvent::Notify { worker });

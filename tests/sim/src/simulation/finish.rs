@@ -155,7 +155,7 @@ impl Simulation {
         let mut text = format!("{group} lags: {subscription}, on the leader {seen:?}");
         for (at, node) in self.nodes.iter().enumerate() {
             let Some(running) = &node.running else { continue };
-            let may_start = self.mono(at) < running.lease_end;
+            let may_start = self.mono(at) < running.member_lease_end;
             let workers = running.workers.iter().filter(|(key, _)| key.0 == group);
             let held: Vec<_> = workers
                 .map(|(_, worker)| {

@@ -61,10 +61,10 @@ impl Simulation {
     pub(crate) fn notify(&mut self, at: usize, key: WorkerKey) {
         let now = self.mono(at);
         let Some(running) = self.running_mut(at) else { return };
-        let has_lease = now < running.lease_end;
+        let has_member_lease = now < running.member_lease_end;
         let is_free = |worker: &&mut Worker| worker.is_up && worker.batches.running().is_none();
         let Some(worker) = running.workers.get_mut(&key).filter(is_free) else { return };
-        let next = worker.batches.next(now, has_lease);
+        let next = worker.batches.next(now, has_member_lease);
         let report = worker.batches.take_report(now);
         if let Some(started) = worker.batches.take_started(key.0) {
             worker.started = started.collect();

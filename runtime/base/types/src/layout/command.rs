@@ -179,7 +179,7 @@ pub enum Command {
         nonce: InstanceNonce,
     },
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
-    /// lease has expired.
+    /// member lease has expired.
     CloseInstance { instance: NodeId, incarnation: Incarnation },
     /// Deletes the position of a group on a topic. Refused while the group has members, or dead letters of
     /// that topic.

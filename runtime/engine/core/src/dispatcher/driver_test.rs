@@ -54,7 +54,7 @@ pub(super) struct Process {
     pub(super) member: Member,
     pub(super) incarnation: u64,
     pub(super) is_linked: bool,
-    pub(super) is_paused: bool,
+    pub(super) is_suspended: bool,
     pub(super) up: VecDeque<(SessionId, ToLeader)>,
     pub(super) down: VecDeque<(SessionId, ToMember)>,
     session: SessionId,
@@ -293,7 +293,7 @@ impl World {
             member,
             incarnation,
             is_linked: false,
-            is_paused: false,
+            is_suspended: false,
             up: VecDeque::new(),
             down: VecDeque::new(),
             session: SessionId::default(),
@@ -421,7 +421,7 @@ impl World {
     fn check_members(&mut self) {
         for command in self.failure_detector.check_members(self.now()) {
             let Command::LeaveGroup { node, .. } = &command else { panic!("{command:?}") };
-            let may_start = self.now() < self.processes[node].member.lease_end();
+            let may_start = self.now() < self.processes[node].member.member_lease_end();
             assert!(!may_start, "{node} is removed and may still start events");
             self.may_repeat = true;
             self.commands.push_back(command);
@@ -525,7 +525,7 @@ impl World {
     /// The member gets the next message of the leader.
     pub(super) fn transfer_to_member(&mut self, node: NodeId) -> bool {
         let process = self.processes.get_mut(&node).unwrap();
-        if process.is_paused {
+        if process.is_suspended {
             return false;
         }
         let Some((session, message)) = process.down.pop_front() else { return false };
@@ -576,7 +576,9 @@ impl World {
 
     pub(super) fn link(&mut self, node: NodeId) {
         let process = self.processes.get_mut(&node).unwrap();
-        if self.is_leading && !process.is_paused && !std::mem::replace(&mut process.is_linked, true)
+        if self.is_leading
+            && !process.is_suspended
+            && !std::mem::replace(&mut process.is_linked, true)
         {
             self.call_member(node, |process, now, _| process.member.start_session(now));
         }
@@ -610,7 +612,7 @@ impl World {
         }
         for node in self.processes.keys().copied().collect::<Vec<_>>() {
             let process = &self.processes[&node];
-            if process.is_paused {
+            if process.is_suspended {
                 continue;
             }
             let incarnation = process.incarnation;
@@ -632,7 +634,7 @@ impl World {
         }
         for node in self.processes.keys().copied().collect::<Vec<_>>() {
             let process = &self.processes[&node];
-            if !process.is_paused && process.wake_at_ms <= self.now_ms {
+            if !process.is_suspended && process.wake_at_ms <= self.now_ms {
                 self.processes.get_mut(&node).unwrap().wake_at_ms = u64::MAX;
                 self.call_member(node, |process, now, out| process.member.wake(now, out));
             }
@@ -990,9 +992,10 @@ impl World {
         let now = self.now();
         let worker_key = (node, group, worker);
         let process = &self.processes[&node];
-        let (is_paused, may_start) = (process.is_paused, now < process.member.lease_end());
+        let (is_suspended, may_start) =
+            (process.is_suspended, now < process.member.member_lease_end());
         let Some(found) = self.workers.get_mut(&worker_key) else { return };
-        if !found.is_up || is_paused {
+        if !found.is_up || is_suspended {
             return;
         }
         if let Some(running) = found.batches.running() {
@@ -1135,7 +1138,7 @@ impl World {
     pub(super) fn worker_up_if_down(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
         let is_up = self.workers.get(&(node, group, worker)).is_none_or(|found| found.is_up);
         let process = &self.processes[&node];
-        if !is_up && !process.is_paused && !process.joins.contains_key(&group) {
+        if !is_up && !process.is_suspended && !process.joins.contains_key(&group) {
             self.worker_up_at(node, group, worker);
         }
     }
@@ -1148,7 +1151,7 @@ impl World {
 
     /// The member gets the oldest report of a worker.
     pub(super) fn take_report_at(&mut self, node: NodeId, group: GroupId, worker: WorkerId) {
-        if self.processes[&node].is_paused {
+        if self.processes[&node].is_suspended {
             return;
         }
         let Some(found) = self.workers.get_mut(&(node, group, worker)) else { return };
@@ -1213,7 +1216,7 @@ impl World {
         }
         self.apply_late();
         for process in self.processes.values_mut() {
-            process.is_paused = false;
+            process.is_suspended = false;
         }
         if !self.is_instant {
             self.heal();

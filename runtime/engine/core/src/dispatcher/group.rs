@@ -76,8 +76,8 @@ pub(super) struct GroupDispatcher {
     types: BTreeSet<String>,
     /// Paused by an operator.
     is_paused: bool,
-    /// Delivery is suspended for a seek, until the seek is applied or abandoned.
-    pub(super) is_suspended: bool,
+    /// Delivery is on hold for a seek, until the seek is applied or abandoned.
+    pub(super) is_on_hold: bool,
     /// Its emitted events have used up the publish rate of their credential.
     pub(super) is_throttled: bool,
     /// The pause for too many tracked events was reported.
@@ -300,7 +300,7 @@ impl GroupDispatcher {
     pub(super) fn advance(&mut self, step: &mut StepContext<'_>) -> Option<u64> {
         self.is_dirty = false;
         let is_served = self.members.can_deliver(step.sessions);
-        let may_deliver = is_served && !self.is_paused && !self.is_suspended && !self.is_throttled;
+        let may_deliver = is_served && !self.is_paused && !self.is_on_hold && !self.is_throttled;
         self.scheduler.set_workers(self.members.workers().sum());
         self.scheduler.set_candidates(self.members.candidates(step.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(step);

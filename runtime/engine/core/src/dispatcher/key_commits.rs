@@ -29,7 +29,7 @@ use tidings_types::layout::key_transactions::{
     KEY_TRANSACTIONS_HEADER_BYTES, KeyTransaction, KeyTransactions, RowWrite,
 };
 use tidings_types::layout::row::{Row, row_hash};
-use tidings_types::limits::{KEY_BYTES_MAX, ROWS_BYTES_MAX, SECTION_BYTES_MAX};
+use tidings_types::limits::{GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::offset::GroupEpoch;
 
 use crate::dispatcher::event_types::MemberIdx;
@@ -122,7 +122,7 @@ impl HeldResult {
 impl KeyCommits {
     /// Whether more events may be delivered.
     pub(super) const fn has_room(&self) -> bool {
-        self.n_bytes < ROWS_BYTES_MAX
+        self.n_bytes < GROUP_ROWS_BYTES_MAX
     }
 
     pub(super) fn is_empty(&self) -> bool {

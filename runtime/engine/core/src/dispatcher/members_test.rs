@@ -41,12 +41,12 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
 /// must be delivered to the other member, and only one completion may count. Then the first member
 /// continues and ends the event.
 #[test]
-fn paused_member_past_its_lease_is_fenced() {
+fn suspended_member_past_its_lease_is_fenced() {
     let (mut world, group, topic, sleeper) = one_event_at_one_of_two();
     let worker = WorkerId::new(0);
     world.work_at(sleeper, group, worker);
     assert!(world.is_running(sleeper, group, topic, Offset::ZERO));
-    world.processes.get_mut(&sleeper).unwrap().is_paused = true;
+    world.processes.get_mut(&sleeper).unwrap().is_suspended = true;
     let n_passes = MEMBER_TIMEOUT.as_millis() as u64 / 10 + 20;
     for _ in 0..n_passes {
         world.pass(10);
@@ -60,7 +60,7 @@ fn paused_member_past_its_lease_is_fenced() {
     world.take_report_at(other, group, worker);
     world.transfer_all();
     assert_eq!(world.proposals.len(), 1);
-    world.processes.get_mut(&sleeper).unwrap().is_paused = false;
+    world.processes.get_mut(&sleeper).unwrap().is_suspended = false;
     world.work_at(sleeper, group, worker);
     world.take_report_at(sleeper, group, worker);
     world.transfer_all();
@@ -511,17 +511,17 @@ fn seek_moves_the_group_position() {
     world.run(|_| false);
     assert_eq!(began(&mut world), [8]);
 
-    world.step(|it, now| it.set_suspended(now, group, true));
+    world.step(|it, now| it.set_on_hold(now, group, true));
     world.publish_keyed(topic, &["k"]);
     world.run(|_| false);
     assert!(
         began(&mut world).is_empty() && world.dispatcher.is_group_idle(group),
-        "delivery is suspended"
+        "delivery is on hold"
     );
-    world.step(|it, now| it.set_suspended(now, group, false));
+    world.step(|it, now| it.set_on_hold(now, group, false));
     world.work_at(NODE, group, worker);
     assert!(!world.dispatcher.is_group_idle(group));
-    world.step(|it, now| it.set_suspended(now, group, true));
+    world.step(|it, now| it.set_on_hold(now, group, true));
     seek(&mut world, 7);
     world.run(|_| false);
     assert_eq!(began(&mut world), [9, 7, 8], "the running event was finished");

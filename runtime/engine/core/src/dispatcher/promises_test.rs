@@ -373,9 +373,9 @@ fn one_step_with_members(world: &mut World, faults: MemberFaults) {
         388 if world.is_leading && world.chance(30) => world.follow(),
         388..393 if !world.is_leading => world.lead(),
         393 if faults.pauses && world.chance(30) => {
-            world.processes.get_mut(&node).unwrap().is_paused = true;
+            world.processes.get_mut(&node).unwrap().is_suspended = true;
         }
-        394 => world.processes.get_mut(&node).unwrap().is_paused = false,
+        394 => world.processes.get_mut(&node).unwrap().is_suspended = false,
         395 if faults.kills && world.chance(20) => world.kill(node),
         396 => redrive(world),
         397 => retry_now(world),

@@ -153,7 +153,7 @@ impl Harness {
 #[test]
 fn lease_runs_from_when_the_ping_was_sent() {
     let mut harness = Harness::new();
-    let member = |harness: &Harness, now| now < harness.member.lease_end();
+    let member = |harness: &Harness, now| now < harness.member.member_lease_end();
     assert!(!member(&harness, START));
     harness.receive(START + MEMBER_LEASE / 2, ToMember::Pong { sent: START });
     assert!(member(&harness, START + MEMBER_LEASE - Duration::from_millis(1)));
@@ -168,7 +168,7 @@ fn lease_runs_from_when_the_ping_was_sent() {
     assert!(!member(&harness, later), "a reply to an older session counts");
     let sent = later + PING_INTERVAL;
     assert!(harness.wake(sent).sent.contains(&ToLeader::Ping { sent }));
-    assert_eq!(Member::alone(Incarnation::new(1)).lease_end(), Duration::MAX);
+    assert_eq!(Member::alone(Incarnation::new(1)).member_lease_end(), Duration::MAX);
 }
 
 #[test]

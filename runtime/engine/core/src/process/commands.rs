@@ -174,7 +174,7 @@ impl<R> Process<R> {
                 }
             },
             Requester::CrashReport => self.crash_report_replied(now, &result, out),
-            Requester::Scheduler => self.scheduled_removed(now, result, out),
+            Requester::Releaser => self.scheduled_removed(now, result, out),
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
             }

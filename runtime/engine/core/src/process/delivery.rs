@@ -55,8 +55,8 @@ impl<R> Process<R> {
             Work::Throttle { group, is_throttled } => {
                 self.dispatch(now, |it, now| it.set_throttled(now, group, is_throttled));
             }
-            Work::SuspendDelivery { group, is_suspended } => {
-                self.dispatch(now, |it, now| it.set_suspended(now, group, is_suspended));
+            Work::HoldDelivery { group, is_on_hold } => {
+                self.dispatch(now, |it, now| it.set_on_hold(now, group, is_on_hold));
             }
             Work::FromLeader(session, message) => self.pass_to_member(now, session, message, out),
             Work::FromService(input) => self.member.step(now.mono, input, out),
@@ -266,9 +266,9 @@ impl<R> Process<R> {
         sent: Duration,
     ) {
         self.retract_crash_of((member, session.incarnation));
-        let has_lease = self.replica().is_some_and(|replica| replica.has_leader_lease(now));
+        let has_leader_lease = self.replica().is_some_and(|replica| replica.has_leader_lease(now));
         if let Some(detector) = &mut self.detector
-            && detector.pinged(now.mono, (member, session.incarnation), has_lease)
+            && detector.pinged(now.mono, (member, session.incarnation), has_leader_lease)
         {
             self.dispatcher.outbox().send(member, session, ToMember::Pong { sent });
         }

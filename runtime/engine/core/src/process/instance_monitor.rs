@@ -61,7 +61,7 @@ impl InstanceMonitor {
 
     /// Whether the pings of an instance must be ignored, so that the failure detector removes it from its
     /// groups. It then rejoins the groups that it may join. A removal at once would give its events to other
-    /// members while its lease still lets it start them.
+    /// members while its member lease still lets it start them.
     pub(super) fn is_barred(&self, instance: NodeId) -> bool {
         self.barred.contains(&instance)
     }

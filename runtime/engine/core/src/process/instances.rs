@@ -26,7 +26,7 @@ impl<R> Process<R> {
     }
 
     /// This process has become the leader. Instances have no replica that would tell them, and a search
-    /// could take longer than their leases last.
+    /// could take longer than their member leases last.
     pub(super) fn invite_instances(&mut self, out: &mut Vec<Output<R>>) {
         self.instances.start_leading();
         for instance in self.instances.linked() {

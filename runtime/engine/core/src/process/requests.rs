@@ -22,7 +22,7 @@ pub(crate) enum Requester<R> {
     /// This process, to report the crash of the last process.
     CrashReport,
     /// This process, to remove scheduled events.
-    Scheduler,
+    Releaser,
     /// Another process, which gave the command this token.
     PeerCommand(NodeId, Token),
     /// Another process, which gave the batch this token.
@@ -73,7 +73,7 @@ impl<R> Requests<R> {
             | Requester::Join(_)
             | Requester::Leave(_)
             | Requester::CrashReport
-            | Requester::Scheduler => true,
+            | Requester::Releaser => true,
         });
     }
 

@@ -1,4 +1,4 @@
-//! Runs the scheduler while this process leads: starts its reads, proposes its commands, and replies for it.
+//! Runs the releaser while this process leads: starts its reads, proposes its commands, and replies for it.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::task::scheduled::{Found, ScheduledId};
 
 impl<R> Process<R> {
     /// Starts to read the events that are due or cancelled, or notes when the next event is due.
-    pub(super) fn run_scheduler(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+    pub(super) fn run_releaser(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
         let leads = self.leader() == Leader::This;
         let Some(replica) = self.replica.as_deref().filter(|_| leads) else { return };
         let release_bytes = || match replica.reader().space() {
@@ -26,9 +26,9 @@ impl<R> Process<R> {
             DiskSpace::Available => SCHEDULED_STEP_BYTES.min(replica.uncommitted_bytes_max() / 8),
             DiskSpace::PublishPaused | DiskSpace::DeliveryPaused => 0,
         };
-        let read = self.scheduler.start((now.mono, now.wall_ms), replica.state(), release_bytes);
+        let read = self.releaser.start((now.mono, now.wall_ms), replica.state(), release_bytes);
         out.extend(read.map(|read| Output::Run(Task::ReadScheduled(read))));
-        let after_ms = self.scheduler.next_ms().and_then(|at_ms| at_ms.checked_sub(now.wall_ms));
+        let after_ms = self.releaser.next_ms().and_then(|at_ms| at_ms.checked_sub(now.wall_ms));
         // The next tick looks again: also for events that wait for disk space.
         let is_soon = |after: &Duration| Duration::ZERO < *after && *after < TICK;
         if let Some(after) = after_ms.map(Duration::from_millis).filter(is_soon) {
@@ -44,7 +44,7 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         let commit = self.replica().map(|replica| replica.status().commit).unwrap_or_default();
-        if let Some(result) = self.scheduler.cancel((token, id), commit) {
+        if let Some(result) = self.releaser.cancel((token, id), commit) {
             self.reply(now, token, result, out);
         }
     }
@@ -58,16 +58,16 @@ impl<R> Process<R> {
     ) {
         let Some(replica) = self.replica.as_deref() else { return };
         let Some(found) = found else {
-            let replies = self.scheduler.read_failed(now.mono, replica.state());
+            let replies = self.releaser.read_failed(now.mono, replica.state());
             return replies.into_iter().for_each(|(token, it)| self.reply(now, token, it, out));
         };
-        if let Some(command) = self.scheduler.found(now.wall_ms, found) {
-            let token = self.requests.issue_for(Requester::Scheduler);
+        if let Some(command) = self.releaser.found(now.wall_ms, found) {
+            let token = self.requests.issue_for(Requester::Releaser);
             self.propose(token, SectionKind::Command, command.encode().into());
         }
     }
 
-    /// The scheduler's command was applied, refused or lost.
+    /// The releaser's command was applied, refused or lost.
     pub(super) fn scheduled_removed(
         &mut self,
         now: StepTime,
@@ -75,7 +75,7 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         let Some(replica) = self.replica.as_deref() else { return };
-        for (token, result) in self.scheduler.replied(now.mono, result, replica.state()) {
+        for (token, result) in self.releaser.replied(now.mono, result, replica.state()) {
             self.reply(now, token, result, out);
         }
     }

@@ -230,7 +230,7 @@ async fn read_frames<F: Future<Output = ()>>(
     mut receive: impl FnMut(Bytes) -> F,
 ) -> End {
     let mut buffer = BytesMut::new();
-    // Silence is summed from short waits, so that a process that was suspended does not take its own pause
+    // Silence is summed from short waits, so that a process that was suspended does not take that time
     // for the silence of the other side.
     let mut silence = Duration::ZERO;
     while silence < silent_max {

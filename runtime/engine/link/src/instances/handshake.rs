@@ -38,7 +38,7 @@ struct Hello {
 pub struct Admission {
     pub instance: NodeId,
     pub incarnation: Incarnation,
-    /// Scales the leases and the timeouts of links: 1, or 3 with relaxed timeouts.
+    /// Scales the member leases and the timeouts of links: 1, or 3 with relaxed timeouts.
     pub timeout_factor: u32,
     /// The nodes of the cluster. Each of them can become the leader.
     pub nodes: Vec<NodeId>,

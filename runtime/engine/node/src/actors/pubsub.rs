@@ -266,10 +266,10 @@ impl PubSubActor {
                 .iter()
                 .for_each(|uplink| uplink.set_has_leader(leader != Leader::Unknown));
         }
-        let (earlier, end) = (self.shared.lease.end(), state.process.lease_end());
+        let (earlier, end) = (self.shared.member_lease.end(), state.process.member_lease_end());
         if earlier != end {
-            self.shared.lease.set_end(end);
-            // Reads the clock after the change: a worker that has found the lease expired did so
+            self.shared.member_lease.set_end(end);
+            // Reads the clock after the change: a worker that has found the member lease expired did so
             // before.
             if earlier <= self.shared.clock.now() {
                 state.inboxes.values().for_each(|inbox| inbox.notify());

@@ -37,15 +37,15 @@ pub struct Control {
 
 /// Nothing is delivered to a group until this value is dropped.
 #[derive(Debug)]
-#[must_use = "delivery resumes when the suspension is dropped"]
-pub struct Suspension {
+#[must_use = "delivery resumes when the hold is dropped"]
+pub struct DeliveryHold {
     commands: CommandClient,
     group: GroupId,
 }
 
-impl Drop for Suspension {
+impl Drop for DeliveryHold {
     fn drop(&mut self) {
-        self.commands.tell(Input::SuspendDelivery { group: self.group, is_suspended: false });
+        self.commands.tell(Input::HoldDelivery { group: self.group, is_on_hold: false });
     }
 }
 
@@ -62,9 +62,9 @@ impl Control {
     }
 
     /// Starts no further event of a group, if this node leads. Events in flight are finished.
-    pub fn suspend_delivery(&self, group: GroupId) -> Suspension {
-        self.commands.tell(Input::SuspendDelivery { group, is_suspended: true });
-        Suspension { commands: self.commands.clone(), group }
+    pub fn hold_delivery(&self, group: GroupId) -> DeliveryHold {
+        self.commands.tell(Input::HoldDelivery { group, is_on_hold: true });
+        DeliveryHold { commands: self.commands.clone(), group }
     }
 
     /// Lets this node finish its events and hand over its groups and leadership. Returns at once.

@@ -150,7 +150,7 @@ async fn look_up(
         verifier.ok_or_else(|| Refusal::Credential { name: applicant.credential.clone() })?;
     let (instance, incarnation) = open.ok_or(Refusal::Closed)?;
     let timeout_factor =
-        node.shared.timeout_factor.expect("a node that admits instances has leases");
+        node.shared.timeout_factor.expect("a node that admits instances has member leases");
     Ok((Admission { instance, incarnation, timeout_factor, nodes }, verifier))
 }
 

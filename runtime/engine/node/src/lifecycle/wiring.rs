@@ -81,7 +81,7 @@ pub(crate) struct NodeParts {
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
     /// The carrier of an instance.
     pub(crate) uplink: Option<Arc<Uplink>>,
-    /// Scales the leases between processes; `None` on a lone node that admits no instances.
+    /// Scales the member leases; `None` on a lone node that admits no instances.
     pub(crate) timeout_factor: Option<u32>,
 }
 
@@ -154,7 +154,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         inbound_room: KeyedSemaphore::new(),
         cluster_time: ClusterTime::default(),
         running: Arc::new(node_parts.running),
-        lease: Arc::default(),
+        member_lease: Arc::default(),
         carrier: node_parts.carrier,
         uplink: node_parts.uplink,
         instances: InstanceLinks::default(),

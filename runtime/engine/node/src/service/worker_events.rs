@@ -22,7 +22,7 @@ use crate::messages::worker_inbox::WorkerInbox;
 use crate::service::event_source::EventSource;
 use crate::service::policy::{OnMaxAttempts, PolicyLookup};
 use crate::shared::decode_failures::DecodeFailures;
-use crate::shared::member_lease::WorkerLease;
+use crate::shared::member_lease::MemberLease;
 use crate::shared::running_file::{self, RunningSlot};
 use crate::telemetry::spans::{self, ProcessSpans};
 
@@ -39,7 +39,7 @@ pub(crate) struct WorkerParts {
     /// Where running events are noted, to be found after a crash.
     pub(crate) slot: Arc<RunningSlot>,
     pub(crate) reports: ReportSender,
-    pub(crate) lease: Arc<WorkerLease>,
+    pub(crate) member_lease: Arc<MemberLease>,
     pub(crate) policy: PolicyLookup,
     pub(crate) decode_failures: Arc<DecodeFailures>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -172,8 +172,8 @@ impl WorkerEvents {
         self.has_ended = false;
     }
 
-    /// Starts the next event. Returns `None` if there is none left, or if this process has no lease
-    /// from the leader. Then the worker is notified once it has a lease.
+    /// Starts the next event. Returns `None` if there is none left, or if this process has no member lease
+    /// from the leader. Then the worker is notified once it has a member lease.
     ///
     /// After a failed event, later events of its key in the same batch are left out. They are
     /// redelivered after it.
@@ -193,9 +193,9 @@ impl WorkerEvents {
     /// handler.
     fn start_next(&mut self, mut last: Option<DeliveryResult>) -> Option<Delivery> {
         while !self.has_ended {
-            let WorkerParts { inbox, slot, lease, clock, .. } = &self.parts;
+            let WorkerParts { inbox, slot, member_lease, clock, .. } = &self.parts;
             let now = clock.now();
-            let has_lease = lease.is_valid(now);
+            let has_member_lease = member_lease.is_valid(now);
             let (next, has_started, is_alone) = inbox.with_batches(|batches| {
                 if let Some(result) = last.take() {
                     self.parts.finish(batches, result, now);
@@ -204,7 +204,7 @@ impl WorkerEvents {
                 if self.parts.must_wait(batches) {
                     return (None, false, is_alone);
                 }
-                let next = batches.next(now, has_lease);
+                let next = batches.next(now, has_member_lease);
                 self.has_ended = next.is_none() && self.parts.report(batches, now);
                 let started = batches.take_started(slot.group);
                 let started = started.map(|events| running_file::encode(events, &mut self.note));

@@ -1,4 +1,4 @@
-//! The lease of this process's workers: until when they may start events.
+//! The member lease of this process: until when its workers may start events.
 //!
 //! Without the lease, a process that was suspended would handle events that the leader has given to
 //! other processes in the meantime.
@@ -8,12 +8,12 @@ use std::time::Duration;
 
 /// Set by the PubSub actor, checked by the workers before each event.
 #[derive(Debug, Default)]
-pub(crate) struct WorkerLease {
+pub(crate) struct MemberLease {
     /// The end of the lease, by the monotonic clock.
     end_us: AtomicU64,
 }
 
-impl WorkerLease {
+impl MemberLease {
     /// Whether a worker may start an event now.
     pub(crate) fn is_valid(&self, now: Duration) -> bool {
         now < self.end()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tidings_api::{ResetInfo, ResetTopicInfo, SeekInfo};
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::handle::control::Suspension;
+use tidings_node::handle::control::DeliveryHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
@@ -61,7 +61,7 @@ impl Admin {
     /// redelivered.
     ///
     /// Attempts of the redelivered events are reset, and their dead letters are discarded. Delivery
-    /// to the group is suspended until no event is in flight; then the position is changed. A
+    /// to the group is on hold until no event is in flight; then the position is changed. A
     /// paused group stays paused.
     ///
     /// Cancel safe: the seek finishes even if the caller drops the future.
@@ -114,7 +114,7 @@ impl Admin {
         }
         let (admin, name) = (Arc::clone(self), name.clone());
         self.run_to_end(async move {
-            let _suspension = admin.suspend(group, &name).await?;
+            let _hold = admin.hold_delivery(group, &name).await?;
             let (_, done) = admin.preview_reset(&name).await?;
             admin.node.run(Command::ResetState { group }).await.map_err(FindError::from)?;
             Ok(done)
@@ -136,7 +136,7 @@ impl Admin {
         self.run_to_end(async move { admin.seek_now(context.group, &seek).await }).await
     }
 
-    /// Runs a task, so that delivery stays suspended until its command is applied.
+    /// Runs a task, so that delivery stays on hold until its command is applied.
     async fn run_to_end<T: Send + 'static>(
         &self,
         task: impl Future<Output = Result<T, SeekError>> + Send + 'static,
@@ -145,7 +145,7 @@ impl Admin {
     }
 
     async fn seek_now(&self, group: GroupId, seek: &Seek) -> Result<SeekInfo, SeekError> {
-        let _suspension = self.suspend(group, &seek.group).await?;
+        let _hold = self.hold_delivery(group, &seek.group).await?;
         // Events may have been settled or purged in the meantime.
         let context = self.context(seek).await?;
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
@@ -271,15 +271,19 @@ impl Admin {
         Ok((group.id, info))
     }
 
-    /// Suspends delivery to a group, and waits until none of its events is in flight. A successful seek resumes
+    /// Puts delivery to a group on hold, and waits until none of its events is in flight. A successful seek resumes
     /// delivery itself; resuming it a second time is harmless.
-    async fn suspend(&self, group: GroupId, name: &GroupName) -> Result<Suspension, SeekError> {
-        let suspension = self.control.suspend_delivery(group);
+    async fn hold_delivery(
+        &self,
+        group: GroupId,
+        name: &GroupName,
+    ) -> Result<DeliveryHold, SeekError> {
+        let hold = self.control.hold_delivery(group);
         let deadline = self.node.now() + QUIET_TIMEOUT;
         loop {
             let is_idle = self.reports.is_group_idle(group).await.map_err(FindError::from)?;
             if is_idle.ok_or(FindError::Command(CommandError::NotProposed))? {
-                return Ok(suspension);
+                return Ok(hold);
             }
             if deadline <= self.node.now() {
                 let (group, waited_max) = (name.to_string(), QUIET_TIMEOUT);

@@ -93,8 +93,8 @@ impl Copies {
             return append().await;
         };
         // No copy may be delivered before its crashes are known. The lock keeps other partitions
-        // from ending the suspension early.
-        let _suspension = node.control().suspend_delivery(group);
+        // from ending the hold early.
+        let _hold = node.control().hold_delivery(group);
         let stored = append().await?;
         let mut events = Vec::new();
         for (origin, &EventPosition { offset, .. }) in origins.iter().zip(&stored) {

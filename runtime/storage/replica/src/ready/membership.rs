@@ -181,7 +181,7 @@ impl Consensus {
     }
 
     /// Transfers leadership, if this node leads and the other node is a voter that responds. An
-    /// offer without a reply would suspend the leader lease for a while.
+    /// offer without a reply would interrupt the leader lease for a while.
     pub(crate) fn transfer(&mut self, to: NodeId) {
         let to = u64::from(to.get());
         let is_free = self.raft.raft.lead_transferee.is_none();

@@ -196,7 +196,7 @@ impl Consensus {
         ReplicaReport {
             term: raft.term,
             end: if can_lead { self.log_end() } else { LogEnd::default() },
-            has_lease: self.has_leader_lease(self.now),
+            has_leader_lease: self.has_leader_lease(self.now),
             voters: self.possible_voters(),
             applied: raft.raft_log.applied,
         }

@@ -20,7 +20,7 @@ use crate::instances::Instance;
 use crate::state::StateMachine;
 
 impl StateMachine {
-    /// The instances of a revoked credential stay open until they are silent: their leases must expire
+    /// The instances of a revoked credential stay open until they are silent: their member leases must expire
     /// before other members get their events.
     pub(super) fn change_credential(
         &mut self,

@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::mem;
 
 use bytes::Bytes;
-use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, ROW_READ_KEYS_MAX, ROWS_BYTES_MAX};
+use tidings_types::limits::{GROUP_IN_FLIGHT_EVENTS_MAX, GROUP_ROWS_BYTES_MAX, ROW_READ_KEYS_MAX};
 
 use super::Scheduler;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
@@ -138,7 +138,8 @@ impl Scheduler {
         };
         // Slow handlers can hold all the memory. Free workers then still get a few keys.
         let is_starved = self.table.queues().first_ready(AttemptKind::First).is_none();
-        let has_room = rows.n_bytes < if is_starved { 4 * ROWS_BYTES_MAX } else { ROWS_BYTES_MAX };
+        let has_room =
+            rows.n_bytes < if is_starved { 4 * GROUP_ROWS_BYTES_MAX } else { GROUP_ROWS_BYTES_MAX };
         let describe = |key: KeyId| {
             let key = self.table.key(key);
             Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))

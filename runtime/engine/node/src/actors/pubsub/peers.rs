@@ -210,8 +210,8 @@ impl PubSubActor {
     /// the asking node has the same history.
     fn commit_index(&self, asker: CommitMark, state: &State) -> Option<PeerReply> {
         let replica = state.process.replica().filter(|replica| replica.contains(asker))?;
-        let has_lease = replica.has_leader_lease(self.now());
-        has_lease.then(|| PeerReply::CommitIndex(replica.status().commit))
+        let has_leader_lease = replica.has_leader_lease(self.now());
+        has_leader_lease.then(|| PeerReply::CommitIndex(replica.status().commit))
     }
 
     /// Tells the other nodes whether this node still needs them for its shutdown.

@@ -45,7 +45,7 @@ impl SupervisorContext {
             inbox: Arc::new(WorkerInbox::new()),
             slot: Arc::new(running.slot(group)),
             reports: ReportSender::new(group, self.pubsub.clone()),
-            lease: Arc::clone(&self.shared.lease),
+            member_lease: Arc::clone(&self.shared.member_lease),
             policy: Arc::clone(&spec.policy),
             decode_failures: self
                 .shared

@@ -44,7 +44,7 @@ fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> Worke
         slot: Arc::new(shared.running.slot(group)),
         reports: ReportSender::new(group, node.handle.commands.pubsub.clone()),
         decode_failures: Arc::default(),
-        lease: Arc::default(),
+        member_lease: Arc::default(),
         policy: Arc::new(|_| unreachable!("no event fails")),
         clock: Arc::clone(&shared.clock),
         publisher: node.handle.publisher(),
@@ -87,7 +87,7 @@ async fn partition_moves_while_a_batch_starts() {
     let node = TestCore::start(TestOptions::default()).await.unwrap();
     for n_permits in 0..4 {
         let mut events = worker_events(&node, Some(Arc::new(Permits(AtomicU32::new(n_permits)))));
-        events.parts.lease.set_end(Duration::MAX);
+        events.parts.member_lease.set_end(Duration::MAX);
         let inbox = Arc::clone(&events.parts.inbox);
         inbox.with_batches(|batches| {
             batches.deliver(BatchId::new(1), vec![delivery(1), delivery(2), delivery(3)]);
@@ -101,7 +101,7 @@ async fn partition_moves_while_a_batch_starts() {
     }
 }
 
-/// A worker without a lease must keep its batch until it is notified. After the batch it must not
+/// A worker without a member lease must keep its batch until it is notified. After the batch it must not
 /// start the next one by itself: that batch would run under the deadline of the last event.
 #[tokio::test(start_paused = true)]
 async fn each_notification_runs_one_batch() {
@@ -110,7 +110,7 @@ async fn each_notification_runs_one_batch() {
     let inbox = Arc::clone(&events.parts.inbox);
     inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![delivery(1)]));
     assert_eq!(events.next(), None);
-    events.parts.lease.set_end(Duration::MAX);
+    events.parts.member_lease.set_end(Duration::MAX);
     events.begin_batch();
     assert_eq!(events.next().map(|next| next.offset), Some(Offset::new(1)));
     events.finish_all(vec![DeliveryResult::Done]);
@@ -130,7 +130,7 @@ async fn a_possible_poison_event_that_is_reported_is_not_blamed_for_the_next_cra
     file.reset();
     let mut events = worker_events(&node, None);
     events.parts.slot = Arc::new(file.slot(GroupId::new(1)));
-    events.parts.lease.set_end(Duration::MAX);
+    events.parts.member_lease.set_end(Duration::MAX);
     let suspect = Delivery { n_crashes: 1, ..delivery(1) };
     events.parts.inbox.with_batches(|batches| batches.deliver(BatchId::new(1), vec![suspect]));
     assert!(events.next().is_some());

@@ -1,4 +1,4 @@
-//! Runs the scheduler against a real state machine and store, one read and one command at a time.
+//! Runs the releaser against a real state machine and store, one read and one command at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use tidings_types::offset::Term;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::message::{CommandFailure, CommandResult};
-use crate::process::scheduler::{Replies, Scheduler};
+use crate::process::releaser::{Releaser, Replies};
 use crate::task::scheduled::{Found, ScheduledId};
 
 const A: TopicId = TopicId::new(1);
@@ -29,7 +29,7 @@ const B: TopicId = TopicId::new(2);
 struct Leader {
     state: StateMachine,
     store: Store,
-    scheduler: Scheduler,
+    releaser: Releaser,
     wall_ms: u64,
     /// The ids of the events in all topics, in log order.
     appended: Vec<String>,
@@ -37,13 +37,13 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
-        let (state, scheduler, appended) = Default::default();
+        let (state, releaser, appended) = Default::default();
         let (cluster, node) = (ClusterId::new([1; 16]), NodeId::new(1));
         let identity = Identity { cluster, node, incarnation: Incarnation::default() };
         let opened =
             tidings_log::open(Arc::new(MemoryDisk::new()), LogOptions::small(64 << 10), identity);
         let store = Store::open(opened.unwrap().log.reader()).unwrap();
-        let mut leader = Self { state, store, scheduler, wall_ms: 0, appended };
+        let mut leader = Self { state, store, releaser, wall_ms: 0, appended };
         for name in ["a", "b"] {
             leader.apply(Command::CreateTopic { name: TopicName::new(name).unwrap() }).unwrap();
         }
@@ -61,7 +61,7 @@ impl Leader {
             _ => None,
         });
         self.store.apply((index, Term::new(1)), writes);
-        self.scheduler.apply_effects(&effects);
+        self.releaser.apply_effects(&effects);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
             for event in Records::parse(accepted.records.clone()).unwrap().events().flatten() {
@@ -87,24 +87,24 @@ impl Leader {
 
     fn cancel(&mut self, token: u64, id: &str) {
         let request = (Token::new(token), of_a(id));
-        assert_eq!(self.scheduler.cancel(request, self.state.applied()), None);
+        assert_eq!(self.releaser.cancel(request, self.state.applied()), None);
     }
 
     fn now(&self) -> Duration {
         Duration::from_millis(self.wall_ms)
     }
 
-    /// `None` if the scheduler wants no read.
+    /// `None` if the releaser wants no read.
     fn read(&mut self) -> Option<Found> {
         let now = (self.now(), self.wall_ms);
-        let read = self.scheduler.start(now, &self.state, || SCHEDULED_STEP_BYTES)?;
+        let read = self.releaser.start(now, &self.state, || SCHEDULED_STEP_BYTES)?;
         Some(read.run(&self.store).unwrap())
     }
 
     fn remove(&mut self, found: Found) -> Replies {
-        let Some(command) = self.scheduler.found(self.wall_ms, found) else { return Vec::new() };
+        let Some(command) = self.releaser.found(self.wall_ms, found) else { return Vec::new() };
         let result = self.apply(command);
-        self.scheduler.replied(self.now(), result, &self.state)
+        self.releaser.replied(self.now(), result, &self.state)
     }
 
     fn step(&mut self) -> Replies {
@@ -112,7 +112,7 @@ impl Leader {
         self.remove(found)
     }
 
-    /// Works at this time until the scheduler wants no further read.
+    /// Works at this time until the releaser wants no further read.
     fn run_at(&mut self, wall_ms: u64) -> Replies {
         self.wall_ms = wall_ms;
         let mut replies = Vec::new();
@@ -120,7 +120,7 @@ impl Leader {
             let Some(found) = self.read() else { return replies };
             replies.extend(self.remove(found));
         }
-        panic!("the scheduler keeps reading");
+        panic!("the releaser keeps reading");
     }
 
     fn assert_empty(&self) {
@@ -150,8 +150,8 @@ fn overdue_events_keep_their_order_across_topics() {
         leader.schedule(topic, id, at_ms);
     }
     leader.schedule(B, "6", 41);
-    leader.scheduler = Scheduler::default();
-    leader.scheduler.reset(&leader.state);
+    leader.releaser = Releaser::default();
+    leader.releaser.reset(&leader.state);
     leader.run_at(40);
     assert_eq!(leader.appended, ["1", "2", "3", "4", "5"]);
     leader.run_at(41);
@@ -183,15 +183,15 @@ fn due_events_take_turns_between_topics() {
 #[test]
 fn store_is_not_read_until_an_event_is_due() {
     let mut leader = Leader::new();
-    leader.scheduler.reset(&leader.state);
+    leader.releaser.reset(&leader.state);
     assert!(leader.read().is_none());
     leader.schedule(A, "e", 1_000);
     assert!(leader.read().is_none());
-    leader.scheduler.reset(&leader.state);
+    leader.releaser.reset(&leader.state);
     leader.step();
     leader.wall_ms = 999;
     assert!(leader.read().is_none());
-    assert_eq!(leader.scheduler.next_ms(), Some(1_000));
+    assert_eq!(leader.releaser.next_ms(), Some(1_000));
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
 fn cancellation_waits_for_the_entries_that_were_committed_before() {
     let mut leader = Leader::new();
     let commit = leader.state.applied().next();
-    assert_eq!(leader.scheduler.cancel((Token::new(7), of_a("e")), commit), None);
+    assert_eq!(leader.releaser.cancel((Token::new(7), of_a("e")), commit), None);
     assert_eq!(leader.run_at(0), []);
     leader.schedule(A, "e", 9);
     assert_eq!(leader.run_at(0), [cancelled(7, 1)]);
@@ -317,9 +317,9 @@ fn read_of_an_earlier_term_is_ignored() {
     leader.schedule(A, "e", 0);
     leader.cancel(7, "e");
     let found = leader.read().unwrap();
-    leader.scheduler.reset(&leader.state);
+    leader.releaser.reset(&leader.state);
     assert!(leader.read().is_none(), "two reads would run at once");
-    assert!(leader.scheduler.found(0, found).is_none());
+    assert!(leader.releaser.found(0, found).is_none());
     assert_eq!(leader.run_at(0), []);
     assert_eq!(leader.appended, ["e"]);
 }
@@ -330,7 +330,7 @@ fn failed_read_fails_cancellations_and_is_repeated_after_a_pause() {
     leader.schedule(A, "e", 0);
     leader.cancel(7, "other");
     leader.read().unwrap();
-    let replies = leader.scheduler.read_failed(leader.now(), &leader.state);
+    let replies = leader.releaser.read_failed(leader.now(), &leader.state);
     assert_eq!(replies, [(Token::new(7), Err(CommandFailure::NotProposed))]);
     assert!(leader.read().is_none());
     leader.run_at(1_000);

@@ -1,11 +1,11 @@
-//! Scheduler: decides which scheduled events the leader removes next, because they are due or cancelled.
+//! Releaser: decides which scheduled events the leader removes next, because they are due or cancelled.
 //!
 //! ```text
 //!   idle ──an event is due, or a cancellation waits──▶ reading ──▶ proposed ──applied──▶ idle
 //! ```
 //!
 //! One command at a time has both kinds of removal, each with a limit of its own. So neither kind makes the
-//! read of the other kind outdated, and neither can starve the other. The scheduler knows when the next event
+//! read of the other kind outdated, and neither can starve the other. The releaser knows when the next event
 //! is due, so it reads nothing until then.
 
 use std::collections::VecDeque;
@@ -34,7 +34,7 @@ const CANCELLATIONS_MAX: usize = 4_096;
 pub(crate) type Replies = Vec<(Token, CommandResult)>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Scheduler {
+pub(crate) struct Releaser {
     phase: Phase,
     /// Without the topics that are being read.
     earliest: Earliest,
@@ -71,7 +71,7 @@ struct Cancellation {
     n_events: u32,
 }
 
-impl Scheduler {
+impl Releaser {
     /// Forgets everything, because the role of this process has changed.
     pub(crate) fn reset(&mut self, state: &StateMachine) {
         let is_reading = matches!(self.phase, Phase::Reading(_) | Phase::Abandoned);
