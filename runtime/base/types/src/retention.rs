@@ -34,9 +34,9 @@ impl Retention {
 pub struct TopicRetention {
     /// Older events are deleted; `None` for [`Retention::age`].
     pub age: Option<Duration>,
-    /// Events are deleted that have this many bytes of newer events after them.
+    /// The size limit of the topic, beyond which its oldest events are deleted; `None` for no limit.
     pub bytes: Option<u64>,
-    /// Whether events are deleted that a group has not settled.
+    /// Whether these limits also delete events that a group has not settled.
     pub drops: bool,
 }
 

@@ -38,7 +38,7 @@ impl Reader {
     }
 
     /// The first of these events as a file for a peer or a backup: at least one block, and further blocks up to
-    /// `max_bytes`. Blocks on the disk.
+    /// `max_bytes`. The call waits for the disk.
     ///
     /// # Errors
     /// [`ReadError::Purged`] if this node does not have the first event, or as [`Reader::read`].
@@ -106,7 +106,7 @@ impl Archive {
     }
 
     /// Removes obsolete files. Then copies the retained events of the entries up to `through`, if it is given.
-    /// Blocks on the disk.
+    /// The call waits for the disk.
     ///
     /// # Errors
     /// If events cannot be read or files cannot be written. The entries must not be purged then.
@@ -119,7 +119,7 @@ impl Archive {
         self.remove_obsolete()
     }
 
-    /// Adds events from another replica. Blocks on the disk.
+    /// Adds events from another replica. The call waits for the disk.
     ///
     /// # Errors
     /// If the file cannot be written.

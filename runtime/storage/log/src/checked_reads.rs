@@ -110,7 +110,7 @@ impl Reader {
         pages.read_at(buffer, at).inspect_err(|error| self.shared.failed_reads.add(read, error))
     }
 
-    /// Checks that the directory has all files of the log, and no file of another node. Blocks on the disk.
+    /// Checks that the directory has all files of the log, and no file of another node. The call waits for the disk.
     ///
     /// # Errors
     /// Names the first such file.

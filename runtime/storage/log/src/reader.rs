@@ -244,7 +244,7 @@ impl Reader {
         if self.space() == DiskSpace::Available { self.shared.spare.n_bytes() } else { 0 }
     }
 
-    /// Reads the free space again, after files have changed. Blocks on the disk.
+    /// Reads the free space again, after files have changed. The call waits for the disk.
     pub fn measure_space(&self) {
         self.shared.spare.measure(self.disk());
     }

@@ -1,4 +1,4 @@
-//! Helpers for the words of problems.
+//! Creates problems, and formats the keys and counts in their messages.
 
 use tidings_api::{ProblemInfo, printable};
 

@@ -7,8 +7,8 @@
 //! The first attempt is 1. The next number is used only after the attempt before it failed or was
 //! cut off by a crash of its worker. A number is reused only if the outcome of its attempt may have
 //! been lost: its worker, process or membership ended since, or a stateful group rejected it. An event on which three processes
-//! crashed is dead-lettered before its attempts are used up, and one on which fewer crashed may get
-//! as many attempts more. An instance cannot report its own crash, so the leader counts the attempt
+//! crashed is dead-lettered even if it has attempts left. Below that limit, each crash may give the event
+//! one extra attempt. An instance cannot report its own crash, so the leader counts the attempt
 //! of an event that it had sent there alone, even if no handler had started.
 //!
 //! Every attempt has a number, but a failure does not count if the handler asked to wait, a
