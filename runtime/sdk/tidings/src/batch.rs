@@ -1,22 +1,20 @@
 //! Batches: handlers that take several events of one type at once.
 
+use std::ops::Deref;
 use std::path::Path;
 use std::slice::Iter;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::vec::IntoIter;
 
-use tidings_core::worker_batches::Delivery;
-use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;
-use crate::cx::time;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::Failure;
+use crate::metadata::Metadata;
 use crate::publish::Publisher;
-use tidings_node::service::headers;
 
 /// Several events of one type, in order. Use it for sinks that commit once per batch.
 ///
@@ -97,14 +95,13 @@ impl<'a, E> IntoIterator for &'a Batch<E> {
     }
 }
 
-/// One event of a batch.
+/// One event of a batch, with its [`Metadata`].
 #[derive(Debug)]
 pub struct Item<E> {
     /// The event.
     pub event: E,
     pub(crate) idx: usize,
-    pub(crate) topic: Arc<str>,
-    pub(crate) delivery: Delivery,
+    pub(crate) metadata: Metadata,
 }
 
 impl<E> Item<E> {
@@ -112,50 +109,13 @@ impl<E> Item<E> {
     pub const fn idx(&self) -> usize {
         self.idx
     }
+}
 
-    /// Id of the event. It is the same at each attempt.
-    pub fn event_id(&self) -> &str {
-        self.delivery.event.id()
-    }
+impl<E> Deref for Item<E> {
+    type Target = Metadata;
 
-    /// Key of the event; empty if it is unordered.
-    pub fn key(&self) -> &[u8] {
-        self.delivery.event.key()
-    }
-
-    /// The first value of a header, as [`Cx::header`](crate::cx::Cx::header).
-    pub fn header(&self, name: &str) -> Option<&str> {
-        headers::find(&self.delivery, name)
-    }
-
-    /// Names and values of all headers of the event, in the order in which they were set.
-    pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        headers::all(&self.delivery)
-    }
-
-    /// Topic of the event.
-    pub fn topic(&self) -> &str {
-        &self.topic
-    }
-
-    /// Offset of the event in its topic.
-    pub fn offset(&self) -> Offset {
-        self.delivery.position().offset
-    }
-
-    /// Number of this attempt, as [`Cx::attempt`](crate::cx::Cx::attempt).
-    pub const fn attempt(&self) -> u32 {
-        self.delivery.attempt
-    }
-
-    /// Fencing token, as [`Cx::fence`](crate::cx::Cx::fence).
-    pub fn fence(&self) -> u64 {
-        self.delivery.fence()
-    }
-
-    /// When the event was published, by its publisher's clock.
-    pub fn time(&self) -> SystemTime {
-        time(&self.delivery)
+    fn deref(&self) -> &Metadata {
+        &self.metadata
     }
 }
 
@@ -169,8 +129,7 @@ pub struct BatchCx {
 /// Events emitted for one event of a batch, and its own failure.
 #[derive(Debug)]
 pub(crate) struct ItemOutcome {
-    pub(crate) topic: Arc<str>,
-    pub(crate) delivery: Delivery,
+    pub(crate) metadata: Metadata,
     pub(crate) emitted: Emitted,
     pub(crate) failure: Option<Failure>,
 }
@@ -198,8 +157,8 @@ impl BatchCx {
     /// If the batch has no event with this index.
     pub fn emit<E: Event>(&mut self, idx: usize, event: E) {
         let context = Arc::clone(&self.context);
-        let ItemOutcome { topic, delivery, emitted, .. } = self.item_outcome(idx);
-        emitted.push(&event, None, (topic, delivery), &context);
+        let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
+        emitted.push(&event, None, metadata, &context);
     }
 
     /// Publishes an event after `delay` if, and only if, the event `idx` succeeds. See
@@ -210,8 +169,8 @@ impl BatchCx {
     pub fn emit_in<E: Event>(&mut self, idx: usize, delay: Duration, event: E) {
         let context = Arc::clone(&self.context);
         let at_ms = context.publisher().wall_ms().saturating_add(millis(delay));
-        let ItemOutcome { topic, delivery, emitted, .. } = self.item_outcome(idx);
-        emitted.push(&event, Some(at_ms), (topic, delivery), &context);
+        let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
+        emitted.push(&event, Some(at_ms), metadata, &context);
     }
 
     /// Publishes events at once, whatever the result of the handler.

@@ -1,22 +1,21 @@
 //! Context of a handler call: the event's metadata, `emit` and the publisher.
 
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tidings_core::worker_batches::Delivery;
-use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
+use crate::metadata::Metadata;
 use crate::publish::Publisher;
 use crate::row_edits::{RowEdit, RowEdits};
-use tidings_node::service::headers;
 
-/// Context of one delivery: event metadata, `emit` and the publisher.
+/// Context of one delivery: the event's [`Metadata`], `emit` and the publisher.
 ///
 /// ```
 /// # use tidings::prelude::*;
@@ -50,78 +49,12 @@ use tidings_node::service::headers;
 #[derive(Debug)]
 pub struct Cx {
     pub(crate) context: Arc<ServiceContext>,
-    pub(crate) topic: Arc<str>,
-    pub(crate) delivery: Delivery,
+    pub(crate) metadata: Metadata,
     pub(crate) emitted: Emitted,
     pub(crate) edits: RowEdits,
 }
 
 impl Cx {
-    /// Id of the event. It is the same at each attempt, so use it as the idempotency key for
-    /// external effects.
-    pub fn event_id(&self) -> &str {
-        self.delivery.event.id()
-    }
-
-    /// Type of the event, such as `user.signed_up.v1`.
-    pub fn event_type(&self) -> &str {
-        self.delivery.event.kind()
-    }
-
-    /// Key of the event; empty if it is unordered.
-    pub fn key(&self) -> &[u8] {
-        self.delivery.event.key()
-    }
-
-    /// The first value of a header of the event. The case of `name` does not matter.
-    ///
-    /// An emitted event has the headers `causationid`, which is the id of the event whose handler
-    /// emitted it, and `source`, which is the group of that handler.
-    pub fn header(&self, name: &str) -> Option<&str> {
-        headers::find(&self.delivery, name)
-    }
-
-    /// Names and values of all headers of the event, in the order in which they were set.
-    pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        headers::all(&self.delivery)
-    }
-
-    /// Topic of the event.
-    pub fn topic(&self) -> &str {
-        &self.topic
-    }
-
-    /// Partition of the topic that has the event; 0 unless another broker stores it.
-    pub fn partition(&self) -> u32 {
-        self.delivery.position().partition
-    }
-
-    /// Offset of the event in its topic, or in its partition.
-    pub fn offset(&self) -> Offset {
-        self.delivery.position().offset
-    }
-
-    /// Number of this call for the event, starting at 1. It can exceed the attempts of the retry policy,
-    /// because `retry_in` and failures during an outage do not count against that policy.
-    pub const fn attempt(&self) -> u32 {
-        self.delivery.attempt
-    }
-
-    /// Fencing token: grows whenever a process joins or leaves the group.
-    ///
-    /// A process that was suspended cannot know that its events were given to another process. If your own
-    /// database keeps the highest token of each key and refuses writes with a lower one, a late
-    /// handler changes nothing. For topics that another broker stores, it is the time at which the process
-    /// got the partition, so the clocks of your machines must agree.
-    pub fn fence(&self) -> u64 {
-        self.delivery.fence()
-    }
-
-    /// When the event was published, by its publisher's clock.
-    pub fn time(&self) -> SystemTime {
-        time(&self.delivery)
-    }
-
     /// The current time, as the nodes agree on it even if the clock of one is wrong. In a `TestNode` it
     /// is virtual, like the times of its events.
     pub fn now(&self) -> SystemTime {
@@ -143,7 +76,7 @@ impl Cx {
     /// - The event cannot be encoded, for example because a float in it is NaN.
     /// - The event sets the header `causationid`, `causationrounds` or `source`.
     pub fn emit<E: Event>(&mut self, event: E) {
-        self.emitted.push(&event, None, (&self.topic, &self.delivery), &self.context);
+        self.emitted.push(&event, None, &self.metadata, &self.context);
     }
 
     /// Publishes an event after `delay` if, and only if, this handler call succeeds: for reminders and
@@ -159,12 +92,7 @@ impl Cx {
     /// # }
     /// ```
     pub fn emit_in<E: Event>(&mut self, delay: Duration, event: E) {
-        self.emitted.push(
-            &event,
-            Some(self.due_ms(delay)),
-            (&self.topic, &self.delivery),
-            &self.context,
-        );
+        self.emitted.push(&event, Some(self.due_ms(delay)), &self.metadata, &self.context);
     }
 
     /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.
@@ -235,6 +163,10 @@ impl Cx {
     }
 }
 
-pub(crate) fn time(delivery: &Delivery) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_millis(delivery.event.time_ms)
+impl Deref for Cx {
+    type Target = Metadata;
+
+    fn deref(&self) -> &Metadata {
+        &self.metadata
+    }
 }

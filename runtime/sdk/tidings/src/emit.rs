@@ -1,7 +1,6 @@
 //! Events emitted by a handler, which are committed together with the ack or not at all.
 
 use bytes::Bytes;
-use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
@@ -12,6 +11,7 @@ use tidings_types::name::TopicName;
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
 use crate::failure::Failure;
+use crate::metadata::Metadata;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_node::service::headers;
 use tidings_node::telemetry::spans::PublishSpans;
@@ -46,13 +46,13 @@ impl Emitted {
         Self { is_for_dead_letter: true, ..Self::default() }
     }
 
-    /// Adds an event that is emitted by the handler of `cause` in `topic`, to be published at `later_ms` if that
+    /// Adds an event that is emitted by the handler of `cause`, to be published at `later_ms` if that
     /// is given.
     pub(crate) fn push<E: Event>(
         &mut self,
         event: &E,
         later_ms: Option<u64>,
-        (topic, cause): (&str, &Delivery),
+        Metadata { topic, delivery: cause }: &Metadata,
         context: &ServiceContext,
     ) {
         let ids = self.ids.get_or_insert_with(|| {

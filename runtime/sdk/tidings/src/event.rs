@@ -112,7 +112,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     }
 
     /// Names and values of the headers to publish with the event. A handler reads the headers of its
-    /// event with [`Cx::header`](crate::cx::Cx::header) instead.
+    /// event with [`cx.header`](crate::metadata::Metadata::header) instead.
     fn headers(&self) -> &[(String, String)] {
         &[]
     }
@@ -144,7 +144,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     }
 
     /// The id to publish the event with; `None` for a generated id. A handler reads the id of its event
-    /// with [`Cx::event_id`](crate::cx::Cx::event_id) instead.
+    /// with [`cx.event_id`](crate::metadata::Metadata::event_id) instead.
     fn chosen_id(&self) -> Option<&str> {
         None
     }

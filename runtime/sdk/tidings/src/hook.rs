@@ -1,15 +1,15 @@
 //! The arguments of the hook that runs around every handler of a service.
 
 use std::fmt;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use tidings_core::worker_batches::Delivery;
 use tidings_node::service::BoxFuture;
 
 use crate::context::ServiceContext;
 use crate::failure::Handled;
-use tidings_node::service::headers;
+use crate::metadata::Metadata;
 
 /// A [`Hook`](crate::handler::Hook) whose type is erased.
 pub(crate) type HookFn =
@@ -17,43 +17,26 @@ pub(crate) type HookFn =
 
 /// One call of a handler, as the hook of [`Plan::around`](crate::plan::Plan::around) sees it.
 ///
-/// For a batch, the id, key, attempt and headers belong to its first event.
+/// For a batch, the [`Metadata`] belongs to its first event.
 #[derive(Debug)]
 pub struct Call {
     pub(crate) context: Arc<ServiceContext>,
-    pub(crate) first: Delivery,
+    pub(crate) first: Metadata,
     pub(crate) n_events: usize,
+}
+
+impl Deref for Call {
+    type Target = Metadata;
+
+    fn deref(&self) -> &Metadata {
+        &self.first
+    }
 }
 
 impl Call {
     /// Group of the service. For a broadcast service, it ends in the node's name.
     pub fn group(&self) -> &str {
         self.context.group()
-    }
-
-    /// Type of the events, such as `user.signed_up.v1`.
-    pub fn event_type(&self) -> &str {
-        self.first.event.kind()
-    }
-
-    /// Id of the event.
-    pub fn event_id(&self) -> &str {
-        self.first.event.id()
-    }
-
-    /// Key of the event; empty if it is unordered.
-    pub fn key(&self) -> &[u8] {
-        self.first.event.key()
-    }
-
-    /// Number of this call for the event, as [`Cx::attempt`](crate::cx::Cx::attempt).
-    pub const fn attempt(&self) -> u32 {
-        self.first.attempt
-    }
-
-    /// The first value of a header, as [`Cx::header`](crate::cx::Cx::header).
-    pub fn header(&self, name: &str) -> Option<&str> {
-        headers::find(&self.first, name)
     }
 
     /// Number of events in the call: 1, unless the handler takes batches.

@@ -69,7 +69,7 @@
 //! - [`on_dead_letter`](plan::Plan::on_dead_letter) lets a service react to an event that it gives up.
 //! - A panic is a failed attempt, and the worker restarts with a new service value.
 //! - Events are delivered *at least* once. As the idempotency key for side effects, use
-//!   [`Cx::event_id`](cx::Cx::event_id), which is the same at each attempt.
+//!   [`cx.event_id`](metadata::Metadata::event_id), which is the same at each attempt.
 //! - An event that cannot be decoded, or has an unknown version of a known type, becomes a dead
 //!   letter. Events of types that no version of the service handles are ignored. During a deploy,
 //!   an event goes only to a process that handles or [ignores](plan::Plan::ignore) its type.
@@ -113,6 +113,8 @@ pub mod units;
 pub mod publish;
 
 pub mod context;
+
+pub mod metadata;
 
 mod emit;
 

@@ -142,7 +142,7 @@ impl<S> Plan<S> {
     /// - **Order.** Events with equal keys are handled one after the other, but by any worker. The next
     ///   one starts once this one has succeeded or is a dead letter.
     /// - **Duplicates.** Events are delivered *at least* once. As the idempotency key for external
-    ///   effects, use [`Cx::event_id`](crate::cx::Cx::event_id), which is the same at each attempt.
+    ///   effects, use [`cx.event_id`](crate::metadata::Metadata::event_id), which is the same at each attempt.
     /// - **Versions.** If the type has `#[event(upgrades = Previous)]`, the handler also gets the events of
     ///   `Previous`, converted with `From`.
     /// - **State.** In a [`Stateful`](crate::state::Stateful) service, each handler also takes the state of its

@@ -17,6 +17,7 @@ use crate::emit::Emitted;
 use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
+use crate::metadata::Metadata;
 use crate::row_edits::RowEdits;
 use crate::worker_context::WorkerContext;
 use tidings_admin::handler_journal::RunningBatch;
@@ -99,7 +100,7 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
                 parent.around(call).instrument(span).await
             };
             let reacted = reacted.and_then(|()| cx.check_stateless());
-            worker_context.reaction(&cx.delivery, cx.emitted, reacted).await
+            worker_context.reaction(&cx.metadata.delivery, cx.emitted, reacted).await
         })
     })
 }
@@ -113,8 +114,7 @@ pub(crate) fn new_cx(
     let topic = worker_context.topic(delivery.topic, events);
     Cx {
         context: Arc::clone(&worker_context.context),
-        topic,
-        delivery,
+        metadata: Metadata { topic, delivery },
         emitted,
         edits: RowEdits::default(),
     }
@@ -139,12 +139,13 @@ async fn run_each<E: Event, S: Send>(
         let result = match decode_stored::<E>(&delivery.event) {
             Ok(event) => {
                 let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
-                let running = worker_context.started(&cx.delivery, events);
-                let call = worker_context.prepare_call(&cx.delivery, 1);
+                let running = worker_context.started(&cx.metadata.delivery, events);
+                let call = worker_context.prepare_call(&cx.metadata, 1);
                 let handled = call.run(handler.call(service, event, &mut cx)).await;
                 let handled = handled.and_then(|()| cx.check_stateless());
                 let result =
-                    result(worker_context, events, &cx.delivery, cx.emitted, handled).await;
+                    result(worker_context, events, &cx.metadata.delivery, cx.emitted, handled)
+                        .await;
                 running.into_iter().for_each(|running| running.end(&result));
                 result
             }
@@ -180,7 +181,7 @@ async fn run_batch<E: Event, S: Send>(
         match decode_stored::<E>(&delivery.event) {
             Ok(event) => {
                 let topic = worker_context.topic(delivery.topic, events);
-                put(&mut batch, &mut cx, topic, delivery, event);
+                put(&mut batch, &mut cx, Metadata { topic, delivery }, event);
                 results.push(None);
             }
             Err(error) => {
@@ -190,13 +191,13 @@ async fn run_batch<E: Event, S: Send>(
         }
     }
     let mut handled_results = Vec::new();
-    for ItemOutcome { delivery, .. } in &cx.item_outcomes {
+    for delivery in cx.item_outcomes.iter().map(|outcome| &outcome.metadata.delivery) {
         if let Some(started) = worker_context.started(delivery, events) {
             running.add(delivery, started);
         }
     }
     if let Some(first) = cx.item_outcomes.first() {
-        let call = worker_context.prepare_call(&first.delivery, batch.len());
+        let call = worker_context.prepare_call(&first.metadata, batch.len());
         let handled = call.run(handler.call(service, batch, &mut cx)).await;
         handled_results = batch_results(worker_context, events, cx.item_outcomes, handled).await;
     }
@@ -205,14 +206,10 @@ async fn run_batch<E: Event, S: Send>(
     results.into_iter().map(|result| result.unwrap_or_else(&mut next)).collect()
 }
 
-fn put<E>(batch: &mut Batch<E>, cx: &mut BatchCx, topic: Arc<str>, delivery: Delivery, event: E) {
-    let outcome = ItemOutcome {
-        topic: Arc::clone(&topic),
-        delivery: delivery.clone(),
-        emitted: Emitted::default(),
-        failure: None,
-    };
-    batch.items.push(Item { event, idx: batch.items.len(), topic, delivery });
+fn put<E>(batch: &mut Batch<E>, cx: &mut BatchCx, metadata: Metadata, event: E) {
+    let outcome =
+        ItemOutcome { metadata: metadata.clone(), emitted: Emitted::default(), failure: None };
+    batch.items.push(Item { event, idx: batch.items.len(), metadata });
     cx.item_outcomes.push(outcome);
 }
 
@@ -244,7 +241,7 @@ async fn batch_results(
     let is_alone = outcomes.len() == 1;
     let mut results = Vec::with_capacity(outcomes.len());
     for outcome in outcomes {
-        let ItemOutcome { delivery, emitted, failure, .. } = outcome;
+        let ItemOutcome { metadata, emitted, failure } = outcome;
         let handled = match (failure, &handled) {
             (Some(failure), _) => Err(failure),
             (None, Ok(())) => Ok(()),
@@ -255,7 +252,7 @@ async fn batch_results(
             // Each event is retried alone, where the failure keeps its meaning.
             (None, Err(all)) => Err(Failure::retryable(all.to_string())),
         };
-        results.push(result(worker_context, events, &delivery, emitted, handled).await);
+        results.push(result(worker_context, events, &metadata.delivery, emitted, handled).await);
     }
     results
 }

@@ -20,6 +20,7 @@ use crate::emit::Emitted;
 use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::handler::StatefulHandler;
+use crate::metadata::Metadata;
 use crate::run::{Runner, new_cx, run_from};
 use crate::state::{self, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
@@ -88,8 +89,8 @@ async fn handle<S: Stateful, E: Event>(
     // A default need not be the same each time, so this very value is compared with the new state.
     let default = row.state.is_empty().then(|| state::encode::<S>(&state, &[]).ok()).flatten();
     let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
-    let running = worker_context.started(&cx.delivery, events);
-    let call = worker_context.prepare_call(&cx.delivery, 1);
+    let running = worker_context.started(&cx.metadata.delivery, events);
+    let call = worker_context.prepare_call(&cx.metadata, 1);
     let handled = call.run(handler.call(service, &mut state, event, &mut cx)).await;
     if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
         events.change_row(row.encode());
@@ -102,10 +103,13 @@ async fn handle<S: Stateful, E: Event>(
         edit_timers(&mut row, &mut cx, worker_context)
     });
     let result = match changed {
-        Ok(()) => commit(row.encode(), (&cx.delivery, cx.emitted), worker_context, events).await,
+        Ok(()) => {
+            commit(row.encode(), (&cx.metadata.delivery, cx.emitted), worker_context, events).await
+        }
         Err(failure) => Err(failure),
     };
-    let result = result.unwrap_or_else(|it| worker_context.failed(&cx.delivery, &it, events));
+    let result =
+        result.unwrap_or_else(|it| worker_context.failed(&cx.metadata.delivery, &it, events));
     running.into_iter().for_each(|running| running.end(&result));
     result
 }
@@ -134,7 +138,8 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
             "the handler has set a timer, but the plan has no handler that takes a `Timer`",
         ));
     }
-    let token = || DerivedIds::new(cx.context.group(), &cx.topic, &cx.delivery.event).timer_token();
+    let Metadata { topic, delivery } = &cx.metadata;
+    let token = || DerivedIds::new(cx.context.group(), topic, &delivery.event).timer_token();
     std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::fatal)
 }
 

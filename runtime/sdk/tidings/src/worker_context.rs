@@ -19,6 +19,7 @@ use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
+use crate::metadata::Metadata;
 use tidings_admin::handler_journal::RunningHandler;
 
 /// An instance renews the names of its topics this often.
@@ -46,10 +47,11 @@ impl WorkerContext {
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
-    pub(crate) fn prepare_call(&self, first: &Delivery, n_events: usize) -> PreparedCall<'_> {
+    pub(crate) fn prepare_call(&self, first: &Metadata, n_events: usize) -> PreparedCall<'_> {
         self.context.count_attempts(n_events);
         let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
         let hook = self.hook.as_ref().map(|hook| (hook, call()));
+        let first = &first.delivery;
         PreparedCall { span: self.span(first, n_events), parent: Parent::of_delivery(first), hook }
     }
 
