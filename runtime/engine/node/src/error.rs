@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tidings_types::effect::Refused;
 use tidings_types::retry::RetryClass;
+use tokio::task::JoinError;
 
 /// The node did not reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -87,6 +88,15 @@ pub enum ReadError {
     /// The node did not reply.
     #[error(transparent)]
     Call(#[from] CallError),
+}
+
+impl From<JoinError> for ReadError {
+    fn from(error: JoinError) -> Self {
+        match error.is_cancelled() {
+            true => CallError::Stopped.into(),
+            false => Self::Log { reason: error.to_string() },
+        }
+    }
 }
 
 impl ReadError {

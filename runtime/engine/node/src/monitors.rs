@@ -119,10 +119,7 @@ pub(crate) async fn recheck_damage(NodeHandle { shared, commands, .. }: NodeHand
     while commands.pubsub.get_status() < ActorStatus::Draining {
         let reader = shared.storage().reader.clone();
         let recheck = move || reader.recheck_damage();
-        let result = match shared.reads_inline {
-            true => recheck(),
-            false => shared.core.spawn_blocking(recheck).await.unwrap_or_else(|it| Err(it.into())),
-        };
+        let result = shared.run_blocking(recheck).await.unwrap_or_else(|it| Err(it.into()));
         if let (Err(error), false) = (&result, has_failed) {
             warn!(%error, "cannot load or save which data is damaged; a restart may forget it");
         }

@@ -39,6 +39,7 @@ use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tokio::task::JoinError;
 
 use crate::messages::instance_links::InstanceLinks;
 use crate::messages::instance_question::LastError;
@@ -167,6 +168,14 @@ impl Shared {
     /// In an instance. The crate for authors gives its services no way to read or administer a log.
     pub(crate) const fn storage(&self) -> &Storage {
         self.storage.as_ref().expect("only a node has a log")
+    }
+
+    /// Runs a read that can wait for the disk on the blocking pool, or inline in tests.
+    pub(crate) async fn run_blocking<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        if self.reads_inline { Ok(read()) } else { self.core.spawn_blocking(read).await }
     }
 
     pub(crate) fn is_draining(&self) -> bool {

@@ -7,12 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tidings_api::time_text;
-use tidings_node::error::{CallError, ReadError};
+use tidings_node::error::ReadError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::control::Control;
 use tidings_node::handle::reader::EventReader;
 use tidings_node::handle::reports::{NodeReport, Reports};
-use tidings_store::Store;
 use tidings_types::id::NodeId;
 
 use crate::history::History;
@@ -93,16 +92,6 @@ impl Admin {
     /// The node of this admin.
     pub const fn node(&self) -> &NodeHandle {
         &self.node
-    }
-
-    /// Reads the store on a thread that may wait for the disk.
-    pub(crate) async fn read_store<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, ReadError> {
-        let store = self.node.store();
-        let task = self.node.core().spawn_blocking(move || read(&store));
-        task.await.map_err(|_| CallError::Stopped)?
     }
 
     /// Formats a cluster time as wall time. Cluster time can lag behind after a downtime, so the

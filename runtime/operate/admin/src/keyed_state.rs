@@ -180,18 +180,20 @@ impl Admin {
     }
 
     async fn state_row(&self, group: GroupId, key: Bytes) -> Result<Option<Row>, ReadError> {
-        self.read_store(move |store| {
-            let rows = store.get(Table::State(group), &[key]).map_err(unreadable)?.value;
-            rows.into_iter().flatten().next().map(Row::parse).transpose().map_err(unreadable)
-        })
-        .await
+        self.reader
+            .read_store(move |store| {
+                let rows = store.get(Table::State(group), &[key]).map_err(unreadable)?.value;
+                rows.into_iter().flatten().next().map(Row::parse).transpose().map_err(unreadable)
+            })
+            .await
     }
 
     async fn scan(&self, table: Table, keys: KeyRange, limit: usize) -> Result<Page, ReadError> {
-        self.read_store(move |store| {
-            Ok(store.scan(table, &keys, limit, PAGE_BYTES).map_err(unreadable)?.value)
-        })
-        .await
+        self.reader
+            .read_store(move |store| {
+                Ok(store.scan(table, &keys, limit, PAGE_BYTES).map_err(unreadable)?.value)
+            })
+            .await
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 use tidings_config::error::ConfigError;
+use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::instance::{BadSecret, Refusal};
 use tidings_types::retry::RetryClass;
 
@@ -77,6 +78,17 @@ pub enum Error {
 }
 
 impl Error {
+    /// Waits until the cluster refuses the process for good, or one of its services fails.
+    pub(crate) async fn wait_for_fatal(
+        process: &NodeHandle,
+        refusal: impl Future<Output = Refusal>,
+    ) -> Self {
+        tokio::select! {
+            refusal = refusal => Self::Refused(refusal),
+            failure = process.service_failure() => Self::Service(failure),
+        }
+    }
+
     /// Whether another start can succeed: only once the reported problem is fixed. No acknowledged
     /// event is lost.
     pub const fn retry(&self) -> RetryClass {

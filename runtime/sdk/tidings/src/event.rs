@@ -7,6 +7,8 @@ use serde::{Serialize, Serializer};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
 use tidings_types::layout::records;
+use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::timer::{EXPIRY_TYPE, FiredTimer};
 
 use crate::codec::{DecodeError, EncodeError};
 
@@ -170,6 +172,12 @@ impl EventType {
             schema: E::schema,
             upgrades: E::UPGRADES,
         }
+    }
+
+    /// The event that deletes the state of a key when it expires.
+    pub(crate) fn of_expiry() -> Self {
+        let id = TypeId::of::<FiredTimer>();
+        Self { id, topic: TIMER_TOPIC_PREFIX, name: EXPIRY_TYPE, schema: || None, upgrades: None }
     }
 
     /// This type and the types that it upgrades, the newest first. It does not end if they form a cycle.

@@ -433,10 +433,7 @@ impl Running {
     /// or a service has failed ([`Error::Service`]). The program should then [stop](Self::stop) the node and end with
     /// the error, as [`Node::run`] does. Until then, `/livez` fails.
     pub async fn failed(&self) -> Error {
-        tokio::select! {
-            refusal = self.node.refusal() => Error::Refused(refusal),
-            failure = self.node.handle.service_failure() => Error::Service(failure),
-        }
+        Error::wait_for_fatal(&self.node.handle, self.node.refusal()).await
     }
 
     /// Returns a publisher.

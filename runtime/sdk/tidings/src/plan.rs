@@ -480,9 +480,9 @@ impl<S> Plan<S> {
         let other_version = self
             .handlers
             .iter()
-            .find(|planned| kind_without_version(planned.kind) == kind_without_version(kind));
+            .find(|planned| kind_without_version(planned.kind()) == kind_without_version(kind));
         other_version
-            .map_or(HandlerMatch::Unknown, |planned| HandlerMatch::OtherVersion(planned.kind))
+            .map_or(HandlerMatch::Unknown, |planned| HandlerMatch::OtherVersion(planned.kind()))
     }
 }
 
@@ -504,7 +504,7 @@ where
 
 impl<S> fmt::Debug for Plan<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kinds: Vec<_> = self.handlers.iter().map(|planned| planned.kind).collect();
+        let kinds: Vec<_> = self.handlers.iter().map(|planned| planned.kind()).collect();
         f.debug_struct("Plan")
             .field("workers", &self.workers)
             .field("is_broadcast", &self.is_broadcast)

@@ -2,8 +2,6 @@
 
 use tidings_node::service::HandlerPolicy;
 use tidings_types::limits::GROUP_TYPES_MAX;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
-use tidings_types::timer::EXPIRY_TYPE;
 
 use crate::event::{Event, EventType};
 use crate::handler::{Handler, StatefulHandler};
@@ -13,9 +11,7 @@ use crate::state::Stateful;
 
 /// An event type and its handler.
 pub struct PlannedHandler<S> {
-    pub(crate) topic: &'static str,
-    pub(crate) kind: &'static str,
-    /// The event type of the handler, and then its earlier versions. Empty for the handler of expiries.
+    /// The event type of the handler, and then its earlier versions.
     pub(crate) versions: Vec<EventType>,
     pub(crate) policy: HandlerPolicy,
     pub(crate) runner: Runner<S>,
@@ -27,33 +23,23 @@ impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
         let (policy, runner) = (HandlerPolicy::default(), run_stateful::expiry_runner());
-        Self {
-            topic: TIMER_TOPIC_PREFIX,
-            kind: EXPIRY_TYPE,
-            versions: Vec::new(),
-            policy,
-            runner,
-            is_stateful: true,
-        }
+        Self { versions: vec![EventType::of_expiry()], policy, runner, is_stateful: true }
     }
 
     fn of<E: Event>(runner: Runner<S>, is_stateful: bool) -> Self {
         // The check of the plan finds a cycle, as a type that is named twice.
         let versions = EventType::of::<E>().versions().take(GROUP_TYPES_MAX + 1).collect();
-        Self {
-            topic: E::TOPIC,
-            kind: E::TYPE,
-            versions,
-            policy: default_policy(),
-            runner,
-            is_stateful,
-        }
+        Self { versions, policy: default_policy(), runner, is_stateful }
+    }
+
+    /// The wire name of the newest version.
+    pub(crate) fn kind(&self) -> &'static str {
+        self.versions.first().expect("a handler has an event type").name
     }
 
     /// The topic and the wire name of each type that it gets.
     pub(crate) fn types(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let earlier = self.versions.iter().skip(1).map(|version| (version.topic, version.name));
-        [(self.topic, self.kind)].into_iter().chain(earlier)
+        self.versions.iter().map(|version| (version.topic, version.name))
     }
 
     pub(crate) fn handles(&self, kind: &str) -> bool {

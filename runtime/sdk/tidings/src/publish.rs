@@ -153,7 +153,7 @@ impl Publisher {
     /// The errors of [`publish`](Self::publish) that refuse the event, which is then not stored. A missing
     /// confirmation is an error of the receipt.
     pub async fn submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
-        let topic = self.topic::<E>().await?;
+        let topic = self.topic_of(&EventType::of::<E>()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
@@ -169,7 +169,7 @@ impl Publisher {
     /// The errors of [`submit`](Self::submit), and [`PublishError::Node`] if the memory for events that
     /// are not stored yet is full. The event is then not stored.
     pub async fn try_submit<E: Event>(&self, event: &E) -> Result<Receipt, PublishError> {
-        let topic = self.topic::<E>().await?;
+        let topic = self.topic_of(&EventType::of::<E>()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = self.node.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
@@ -197,7 +197,7 @@ impl Publisher {
         time: SystemTime,
         event: &E,
     ) -> Result<Scheduled, PublishError> {
-        let topic = self.topic::<E>().await?;
+        let topic = self.topic_of(&EventType::of::<E>()).await?;
         let encoded = EncodedEvent::of(event)?;
         let time_ms = wall_ms(time);
         let id = self.id_or_new(event.chosen_id(), time_ms.max(self.wall_ms()));
@@ -221,7 +221,7 @@ impl Publisher {
         &self,
         events: &[E],
     ) -> Result<Vec<Published>, PublishError> {
-        let topic = self.topic::<E>().await?;
+        let topic = self.topic_of(&EventType::of::<E>()).await?;
         let time_ms = self.node.wall_ms();
         let encoded_events = events.iter().map(EncodedEvent::of).collect::<Result<Vec<_>, _>>()?;
         let id_of = |event: &E| self.id_or_new(event.chosen_id(), time_ms);
@@ -293,19 +293,16 @@ impl Publisher {
         self.node.check_room(topic, is_scheduled)
     }
 
-    async fn topic<E: Event>(&self) -> Result<TopicId, PublishError> {
-        match self.known_topic(TypeId::of::<E>()) {
-            Some(topic) => Ok(topic),
-            None => self.prepare(&EventType::of::<E>()).await,
-        }
-    }
-
     /// The topic of an event type. The first call creates the topic and registers the schema.
     pub(crate) async fn topic_of(&self, event_type: &EventType) -> Result<TopicId, PublishError> {
-        match self.known_topic(event_type.id) {
-            Some(topic) => Ok(topic),
-            None => self.prepare(event_type).await,
+        if let Some(topic) = self.known_topic(event_type.id) {
+            return Ok(topic);
         }
+        let name = topic_name(event_type.topic, event_type.name)?;
+        let id = self.find_or_create(&name).await?;
+        self.handle.offer_schema((id, name), (event_type.name, event_type.schema), &self.source);
+        self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(event_type.id, id);
+        Ok(id)
     }
 
     fn known_topic(&self, event_type: TypeId) -> Option<TopicId> {
@@ -314,14 +311,6 @@ impl Publisher {
             self.topics.read().unwrap_or_else(PoisonError::into_inner).get(&event_type).copied();
         // It may have been removed since, and then gets another id.
         known.filter(|&id| self.node.has_topic(id))
-    }
-
-    async fn prepare(&self, event_type: &EventType) -> Result<TopicId, PublishError> {
-        let name = topic_name(event_type.topic, event_type.name)?;
-        let id = self.find_or_create(&name).await?;
-        self.handle.offer_schema((id, name), (event_type.name, event_type.schema), &self.source);
-        self.topics.write().unwrap_or_else(PoisonError::into_inner).insert(event_type.id, id);
-        Ok(id)
     }
 
     async fn find_or_create(&self, name: &TopicName) -> Result<TopicId, PublishError> {

@@ -351,7 +351,7 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         if plan.reactions.iter().take(idx).any(|(earlier, _)| *earlier == event_type) {
             return Err(PlanError::Twice { group, event_type });
         }
-        if !plan.handlers.iter().any(|planned| planned.kind == event_type) {
+        if !plan.handlers.iter().any(|planned| planned.kind() == event_type) {
             return Err(PlanError::ReactionWithoutHandler { group, event_type });
         }
     }
@@ -360,9 +360,9 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 
 fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     let (group, is_stateful) = (S::GROUP, plan.is_stateful());
-    let needs_state = |planned: &&PlannedHandler<S>| is_stateful || planned.kind == TIMER_TYPE;
+    let needs_state = |planned: &&PlannedHandler<S>| is_stateful || planned.kind() == TIMER_TYPE;
     if let Some(planned) = plan.handlers.iter().filter(needs_state).find(|it| !it.is_stateful) {
-        return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind });
+        return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind() });
     }
     if is_stateful && plan.is_broadcast {
         Err(PlanError::StatefulBroadcast { group })
@@ -492,7 +492,7 @@ where
         Box::pin(async move {
             let failed = |failure| format!("service {} cannot be created: {failure}", S::GROUP);
             let service = service.await.map_err(failed)?;
-            let handles_timers = plan.handlers.iter().any(|planned| planned.kind == TIMER_TYPE);
+            let handles_timers = plan.handlers.iter().any(|planned| planned.kind() == TIMER_TYPE);
             let worker_context =
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
@@ -559,7 +559,7 @@ impl<S: Service> ServiceHandler<S> {
         given_up: (Delivery, Arc<FinalError>),
     ) -> DeliveryResult {
         let topic = self.worker_context.topic(given_up.0.topic, events);
-        let handled = self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.kind);
+        let handled = self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.kind());
         match self.plan.reactions.iter().find(|&&(kind, _)| handled == Some(kind)) {
             Some((_, run)) => {
                 run(&mut self.service, &mut self.worker_context, events, given_up).await

@@ -196,8 +196,7 @@ impl Chunk {
         while 0 < reader.n_left() {
             let (index, stored_ms, at) =
                 (LogIndex::new(reader.u64()?), reader.u64()?, reader.u32()?);
-            let n_bytes = reader.u32()? as usize;
-            let records = Records::parse(reader.bytes(n_bytes)?)?;
+            let records = Records::parse(reader.length_prefixed()?)?;
             records.check()?;
             let offset_range = OffsetRange { topic, first, n_events: records.n_events };
             let end = first.checked_plus(records.n_events.into());

@@ -91,8 +91,7 @@ impl EntriesExport {
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let (mut reader, mut entries) = (ByteReader::new("exported entries", bytes), Vec::new());
         while 0 < reader.n_left() {
-            let n_bytes = reader.u32()? as usize;
-            entries.push(reader.bytes(n_bytes)?);
+            entries.push(reader.length_prefixed()?);
         }
         Ok(Self(entries))
     }

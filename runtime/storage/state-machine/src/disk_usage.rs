@@ -38,14 +38,16 @@ impl StateMachine {
 
     /// As [`Self::disk_usage`], with the bytes that count against the share of each holder.
     fn charged_usage(&self) -> impl Iterator<Item = (Holder, u64)> {
-        let mut totals = BTreeMap::<_, u64>::new();
+        let (mut totals, mut usage) = (BTreeMap::<_, u64>::new(), Vec::new());
         for (holder, n_bytes) in self.disk_usage() {
-            if let Some(owner) = self.share_owner(holder) {
+            let owner = self.share_owner(holder);
+            if let Some(owner) = owner {
                 *totals.entry(owner).or_default() += n_bytes;
             }
+            usage.push((holder, owner, n_bytes));
         }
-        self.disk_usage().map(move |(holder, n_bytes)| {
-            let total = self.share_owner(holder).and_then(|owner| totals.get(owner));
+        usage.into_iter().map(move |(holder, owner, n_bytes)| {
+            let total = owner.and_then(|owner| totals.get(owner));
             (holder, total.copied().unwrap_or(n_bytes))
         })
     }

@@ -9,7 +9,7 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Term};
 use tidings_types::store::successor;
 
-use crate::write_batch::{WriteBatch, put_bytes, take_bytes};
+use crate::write_batch::{WriteBatch, put_bytes};
 
 /// Consecutive rows of all tables. The keys that mark its place have the prefixes of their tables, and the first
 /// page starts at the empty key.
@@ -43,7 +43,7 @@ impl ExportedPage {
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("page of rows", bytes);
         let last_write = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
-        let (has_more, start) = (reader.u8()? != 0, take_bytes(&mut reader)?);
+        let (has_more, start) = (reader.u8()? != 0, reader.length_prefixed()?);
         let no_progress = reader.malformed("it has no rows after its start");
         let rows = WriteBatch::decode(reader.rest())?;
         let page = Self { last_write, start, rows, has_more };

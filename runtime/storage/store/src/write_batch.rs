@@ -115,7 +115,7 @@ impl WriteBatch {
         let mut batch = Self::default();
         while 0 < reader.n_left() {
             let (kind, key, value) =
-                (reader.u8()?, take_bytes(&mut reader)?, take_bytes(&mut reader)?);
+                (reader.u8()?, reader.length_prefixed()?, reader.length_prefixed()?);
             match kind {
                 _ if key.len() < key::PREFIX_BYTES => {
                     return Err(reader.malformed("a key has no table"));
@@ -194,11 +194,6 @@ impl FromIterator<(Bytes, Bytes)> for WriteBatch {
 pub(crate) fn put_bytes(target: &mut Vec<u8>, bytes: &[u8]) {
     target.put_u32_le(u32::try_from(bytes.len()).expect("a row is no larger than its entry"));
     target.put_slice(bytes);
-}
-
-pub(crate) fn take_bytes(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
-    let n_bytes = reader.u32()?;
-    reader.bytes(n_bytes as usize)
 }
 
 fn row_bytes(key_bytes: usize, value: Option<&Bytes>) -> usize {

@@ -1,6 +1,6 @@
 //! A bounds-checked reader for the hand-written layouts.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use thiserror::Error;
 
 /// Bytes that do not follow their layout.
@@ -26,20 +26,10 @@ macro_rules! number {
         pub fn $name(&mut self) -> Result<$type, Malformed> {
             let (number, _) = self.bytes.split_first_chunk().ok_or(self.malformed("too short"))?;
             let number = <$type>::from_le_bytes(*number);
-            self.bytes.advance_by(size_of::<$type>());
+            self.bytes.advance(size_of::<$type>());
             Ok(number)
         }
     };
-}
-
-trait Advance {
-    fn advance_by(&mut self, n_bytes: usize);
-}
-
-impl Advance for Bytes {
-    fn advance_by(&mut self, n_bytes: usize) {
-        bytes::Buf::advance(self, n_bytes);
-    }
 }
 
 impl ByteReader {
@@ -56,7 +46,7 @@ impl ByteReader {
     /// Reads the next 16 bytes.
     pub fn array(&mut self) -> Result<[u8; 16], Malformed> {
         let (&array, _) = self.bytes.split_first_chunk().ok_or(self.malformed("too short"))?;
-        self.bytes.advance_by(16);
+        self.bytes.advance(16);
         Ok(array)
     }
 
@@ -66,6 +56,13 @@ impl ByteReader {
             return Err(self.malformed("too short"));
         }
         Ok(self.bytes.split_to(n_bytes))
+    }
+
+    /// Reads a length as `u32`, and then that many bytes without copying them.
+    #[inline]
+    pub fn length_prefixed(&mut self) -> Result<Bytes, Malformed> {
+        let n_bytes = self.u32()?;
+        self.bytes(n_bytes as usize)
     }
 
     /// The remaining bytes.

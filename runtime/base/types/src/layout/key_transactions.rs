@@ -119,18 +119,14 @@ impl KeyTransaction {
             0 => None,
             1 => {
                 let (old_bytes, old_timers) = (reader.u32()?, read_timers(reader)?);
-                Some(RowWrite { old_bytes, old_timers, row: read_sized(reader)? })
+                Some(RowWrite { old_bytes, old_timers, row: reader.length_prefixed()? })
             }
             _ => return Err(reader.malformed("flag is neither 0 nor 1")),
         };
-        let emitted = (0..reader.u16()?).map(|_| read_sized(reader)).collect::<Result<_, _>>()?;
+        let emitted =
+            (0..reader.u16()?).map(|_| reader.length_prefixed()).collect::<Result<_, _>>()?;
         Ok(Self { key, events, write, emitted })
     }
-}
-
-fn read_sized(reader: &mut ByteReader) -> Result<Bytes, Malformed> {
-    let n_bytes = reader.u32()?;
-    reader.bytes(n_bytes as usize)
 }
 
 impl KeyTransactions {

@@ -294,8 +294,7 @@ pub struct Event {
 
 impl Event {
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let len = reader.u32()? as usize;
-        let mut reader = ByteReader::new("event", reader.bytes(len)?);
+        let mut reader = ByteReader::new("event", reader.length_prefixed()?);
         let key_hash = reader.u64()?;
         let time_ms = reader.u64()?;
         let id_end = u32::from(reader.u8()?);

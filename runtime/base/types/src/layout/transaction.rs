@@ -56,8 +56,7 @@ impl Transaction {
         let n_emitted = reader.u32()?;
         let mut emitted = Vec::new();
         for _ in 0..n_emitted {
-            let len = reader.u32()? as usize;
-            emitted.push(reader.bytes(len)?);
+            emitted.push(reader.length_prefixed()?);
         }
         reader.end()?;
         Ok(Self { group, topic, offset, epoch, emitted })

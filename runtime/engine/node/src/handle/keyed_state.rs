@@ -74,11 +74,7 @@ impl KeyLookup {
         shared: &Arc<Shared>,
     ) -> Result<(LogIndex, KeyReading), ReadStateError> {
         let store = shared.storage().store.clone();
-        let read = move || self.read_from(&store);
-        if shared.reads_inline {
-            return read();
-        }
-        shared.core.spawn_blocking(read).await.map_err(unavailable)?
+        shared.run_blocking(move || self.read_from(&store)).await.map_err(unavailable)?
     }
 
     fn read_from(self, store: &Store) -> Result<(LogIndex, KeyReading), ReadStateError> {

@@ -10,6 +10,7 @@ use tidings_log::{Block, Reader, TailRead};
 use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state_machine::TopicView;
+use tidings_store::Store;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
@@ -205,8 +206,8 @@ impl EventReader {
 
     /// The page of the store at `start` for a backup, as an encoded [`tidings_store::ExportedPage`].
     pub async fn export_rows(&self, start: Bytes) -> Result<Vec<u8>, ReadError> {
-        let store = self.shared.storage().store.clone();
-        self.export_with(move || store.export(start, EXPORT_BYTES).map(|page| page.encode())).await
+        self.read_store(|store| Ok(store.export(start, EXPORT_BYTES).map_err(unreadable)?.encode()))
+            .await
     }
 
     /// The first of these applied entries for a backup, as an encoded [`EntriesExport`].
@@ -216,15 +217,16 @@ impl EventReader {
     ) -> Result<Vec<u8>, ReadError> {
         let reader = self.shared.storage().reader.clone();
         let read = move || EntriesExport::read(&reader, indexes, EXPORT_BYTES);
-        self.export_with(|| read().map(|entries| entries.encode())).await
+        self.shared.run_blocking(|| Ok(read().map_err(unreadable)?.encode())).await?
     }
 
-    async fn export_with<E: ToString + Send + 'static>(
+    /// Reads the store on a thread that may wait for the disk.
+    pub async fn read_store<T: Send + 'static>(
         &self,
-        read: impl FnOnce() -> Result<Vec<u8>, E> + Send + 'static,
-    ) -> Result<Vec<u8>, ReadError> {
-        let result = self.shared.core.spawn_blocking(read).await.map_err(|_| CallError::Stopped)?;
-        result.map_err(|error| ReadError::Log { reason: error.to_string() })
+        read: impl FnOnce(&Store) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let store = self.shared.storage().store.clone();
+        self.shared.run_blocking(move || read(&store)).await?
     }
 
     /// The next scheduled events of these topics, within the limits of [`read_earliest`].
@@ -236,7 +238,7 @@ impl EventReader {
         let store = self.shared.storage().store.clone();
         let mut earliest = topics.map(|topic| (topic, ScheduleKey::MIN)).collect();
         let read = move || read_earliest(&store, &mut earliest, u64::MAX, limits);
-        self.run_blocking(read).await?.map_err(|error| ReadError::Log { reason: error.to_string() })
+        self.shared.run_blocking(read).await?.map_err(unreadable)
     }
 
     /// Blocks of events, the first of which contains `from`. Empty at the end of the topic.
@@ -261,7 +263,7 @@ impl EventReader {
         read: impl FnOnce(&Reader) -> Result<T, tidings_log::ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let reader = self.shared.storage().reader.clone();
-        let result = self.run_blocking(move || read(&reader)).await?;
+        let result = self.shared.run_blocking(move || read(&reader)).await?;
         let mut retained_start = None;
         if let Err(tidings_log::ReadError::Purged { .. }) = result {
             let query = move |core: &Replica| core.state().retained_start(topic);
@@ -269,17 +271,10 @@ impl EventReader {
         }
         result.map_err(|error| read_error(self.topic_text(topic), retained_start, error))
     }
+}
 
-    async fn run_blocking<T: Send + 'static>(
-        &self,
-        read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, ReadError> {
-        if self.shared.reads_inline {
-            return Ok(read());
-        }
-        let joined = self.shared.core.spawn_blocking(read).await;
-        joined.map_err(|error| ReadError::Log { reason: error.to_string() })
-    }
+fn unreadable(error: impl ToString) -> ReadError {
+    ReadError::Log { reason: error.to_string() }
 }
 
 /// An event can be trimmed between the look at the state and the read. A retained event that this node lacks

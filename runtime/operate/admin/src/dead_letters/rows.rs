@@ -66,15 +66,16 @@ impl Admin {
         after: Option<DeadLetterKey>,
     ) -> Result<Chunk, ReadError> {
         let scope = scope.clone();
-        self.read_store(move |store| match scope {
-            Scope::Range(mut keys) => {
-                keys.start =
-                    keys.start.max(after.map(DeadLetterKey::successor).unwrap_or_default());
-                read_range(store, group, &keys, CHUNK_ROWS_MAX)
-            }
-            Scope::Positions(positions) => read_positions(store, group, &positions, after),
-        })
-        .await
+        self.reader
+            .read_store(move |store| match scope {
+                Scope::Range(mut keys) => {
+                    keys.start =
+                        keys.start.max(after.map(DeadLetterKey::successor).unwrap_or_default());
+                    read_range(store, group, &keys, CHUNK_ROWS_MAX)
+                }
+                Scope::Positions(positions) => read_positions(store, group, &positions, after),
+            })
+            .await
     }
 
     /// The dead letter of one event of the log.

@@ -43,7 +43,7 @@ impl Admin {
             }
         };
         let wanted = id.to_owned();
-        let mut found = self.read_store(move |store| find(store, &topics, &wanted)).await?;
+        let mut found = self.reader.read_store(move |store| find(store, &topics, &wanted)).await?;
         found.retain(|(_, of), _| source.is_none_or(|source| source == of));
         if 1 < found.len() {
             let text = |(topic, source): &(TopicId, String)| {

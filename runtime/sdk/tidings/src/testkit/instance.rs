@@ -111,10 +111,7 @@ impl TestInstance {
 
     /// As [`Running::failed`](crate::node::Running::failed).
     pub async fn failed(&self) -> Error {
-        tokio::select! {
-            refusal = self.core.refusal() => Error::Refused(refusal),
-            failure = self.core.handle.service_failure() => Error::Service(failure),
-        }
+        Error::wait_for_fatal(&self.core.handle, self.core.refusal()).await
     }
 
     /// Stops the instance like SIGTERM: its handlers finish, and other members take over its work.

@@ -294,9 +294,8 @@ fn create_group(
         if start == GroupStart::Replay && !is_new {
             found.seek((topic, floor), &state.topics, &mut state.quota)?;
             // The proposer has not counted the dead letters, so only all of them can be deleted.
-            let (all, rows) = ((topic, Offset::ZERO), &mut found.dead_letters);
-            let totals = rows.stored_of(topic);
-            effects.extend(dead_letters::forget_from((group, rows), all, totals, state.applied));
+            let rows = (group, &mut found.dead_letters);
+            effects.extend(dead_letters::forget_topic(rows, topic, state.applied));
             is_replayed = true;
         }
         found.subscriptions.entry(topic).or_insert_with(|| {

@@ -96,6 +96,16 @@ pub(super) fn forget_from(
     })
 }
 
+/// The entry `index` deletes all rows of a topic.
+pub(super) fn forget_topic(
+    (group, dead_letters): (GroupId, &mut DeadLetters),
+    topic: TopicId,
+    index: LogIndex,
+) -> Option<Effect> {
+    let totals = dead_letters.stored_of(topic);
+    forget_from((group, dead_letters), (topic, Offset::ZERO), totals, index)
+}
+
 pub(super) fn put(group: GroupId, row: &DeadLetterRow) -> Effect {
     let (key, value) = (row.key().encode(), row.encode());
     Effect::Write(StoreWrite::Put { table: Table::DeadLetters(group), key, value })

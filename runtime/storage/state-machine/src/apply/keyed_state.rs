@@ -18,7 +18,7 @@ use tidings_types::layout::row::{Row, RowTimer};
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 
-use super::dead_letters::forget_from;
+use super::dead_letters::forget_topic;
 use super::{append_records, check_emitted, check_records, emit_records};
 use crate::group::group_mut;
 use crate::state::StateMachine;
@@ -180,9 +180,7 @@ pub(super) fn reset_state(
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic { retained.end } else { retained.start };
         found.seek((topic, to), topics, quota).expect("the offset exists");
-        let (all, rows) = ((topic, Offset::ZERO), &mut found.dead_letters);
-        let totals = rows.stored_of(topic);
-        effects.extend(forget_from((group, rows), all, totals, *applied));
+        effects.extend(forget_topic((group, &mut found.dead_letters), topic, *applied));
     }
     found.state = Some(StateTotals::default());
     delete_state(group, effects);
