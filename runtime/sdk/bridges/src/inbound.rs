@@ -134,6 +134,8 @@ struct Batch {
     /// Messages that cannot become events, each with the reason. They must not stop the other
     /// messages, and must not disappear.
     refused: Vec<(String, Received)>,
+    /// Whether the last refused message has its report, which a retry must not repeat.
+    is_reported: bool,
     n_stored: usize,
     /// Offset of the last stored event.
     offset: Option<u64>,
@@ -150,6 +152,7 @@ impl Batch {
         let mut batch = Self {
             events: Vec::with_capacity(messages.len()),
             refused: Vec::new(),
+            is_reported: false,
             n_stored: 0,
             offset: None,
             n_repeated: messages.iter().filter(|message| message.is_repeated).count() as u64,
@@ -225,9 +228,13 @@ impl Batch {
             }
         }
         while let Some((reason, received)) = self.refused.last() {
-            refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
+            if !self.is_reported {
+                refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
+                self.is_reported = true;
+            }
             keep_payload(publisher, &bridge.refused_topic(), received).await?;
             self.refused.pop();
+            self.is_reported = false;
         }
         Ok(())
     }
@@ -283,19 +290,23 @@ pub(crate) async fn refuse(
         "start_base64": (!is_text).then(|| BASE64_STANDARD.encode(start)),
     })
     .to_string();
-    let (time_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
-    let event = NewEvent {
-        id: publisher.new_id(time_ms, &mut id),
-        kind: REFUSED_KIND,
-        key: b"",
-        time_ms,
-        headers: b"",
-        payload: payload.as_bytes(),
-    };
+    let mut id = [0; ID_BYTES];
+    let event = new_event(publisher, &mut id, REFUSED_KIND, payload.as_bytes());
     publisher.publish_all(topic, &[event], &[]).await?;
     bridge.status.refused();
     warn!(bridge = bridge.name, position, reason, "message cannot become an event");
     Ok(())
+}
+
+/// An event of the current time with a new id, and without a key or headers.
+fn new_event<'a>(
+    publisher: &RawPublisher,
+    id: &'a mut [u8; ID_BYTES],
+    kind: &'a str,
+    payload: &'a [u8],
+) -> NewEvent<'a> {
+    let time_ms = publisher.wall_ms();
+    NewEvent { id: publisher.new_id(time_ms, id), kind, key: b"", time_ms, headers: b"", payload }
 }
 
 /// Stores a payload that is too long for its report, if it fits into an event. The broker may have no other copy.
@@ -304,15 +315,9 @@ async fn keep_payload(
     topic: &TopicName,
     received: &Received,
 ) -> Result<(), Failure> {
-    let (time_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
-    let event = NewEvent {
-        id: publisher.new_id(time_ms, &mut id),
-        kind: REFUSED_PAYLOAD_KIND,
-        key: received.position.as_bytes(),
-        time_ms,
-        headers: b"",
-        payload: &received.fields.payload,
-    };
+    let mut id = [0; ID_BYTES];
+    let mut event = new_event(publisher, &mut id, REFUSED_PAYLOAD_KIND, &received.fields.payload);
+    event.key = received.position.as_bytes();
     if event.payload.len() <= REFUSED_BYTES_MAX || event.check().is_err() {
         return Ok(());
     }
