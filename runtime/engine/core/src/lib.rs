@@ -16,6 +16,8 @@
 //!
 //! [`worker_batches`], [`retry`] and [`supervision`] are the decisions of workers and supervisors,
 //! which run on other threads.
+//!
+//! The `README.md` of this crate explains scheduling by key, keyed state and scheduled events.
 
 // In reading order; each module uses only the modules above it.
 pub mod stored;

@@ -3,6 +3,8 @@
 //! Decisions are made in the crates below; the actors move messages. `actors.rs` draws their supervision tree.
 //! [`lifecycle`] starts a node or an instance, [`handle::NodeHandle`] gives access to it, and
 //! [`service::ServiceSpec`] describes a service.
+//!
+//! The `README.md` of this crate explains threads, links, instances and shares.
 
 // Each module uses only the modules before it.
 pub mod error;

@@ -4,6 +4,8 @@
 //! their results are the plain types of `tidings-api`. It uses a node only through
 //! [`NodeHandle`](tidings_node::handle::NodeHandle), and a [`Recorder`] observes the node for it. No
 //! event passes through this crate on its way to a handler.
+//!
+//! The `README.md` of this crate explains how the views of the nodes become one status.
 
 mod admin;
 pub mod error;

@@ -17,6 +17,8 @@
 //! Node::from_env()?.bridges()?.run().await
 //! # }
 //! ```
+//!
+//! The `README.md` of this crate explains how topics at a broker work.
 
 // In reading order.
 mod properties;

@@ -10,6 +10,8 @@
 //! - Up to `segment`, no module knows Raft's rules, only bytes.
 //! - [`log`] does no I/O, [`writer`] knows nothing of events, and [`reader`] never scans frames.
 //! - Only [`thread`] waits, and each of its waits has a timeout or ends with a message.
+//!
+//! The `README.md` of this crate explains the data directory, disk space and failures.
 
 // In reading order; each module uses only the modules above it.
 mod archive_name;

@@ -3,6 +3,8 @@
 //! The crate combines raft-rs (consensus without I/O or a clock) with `tidings-log` and
 //! `tidings-state-machine`. The driver of a [`Replica`] writes, sends and provides the time; the simulator
 //! drives several in one thread. No type of raft-rs is visible outside of this crate.
+//!
+//! The `README.md` of this crate explains membership, histories and snapshots.
 
 // In reading order; each module uses only the modules above it.
 mod options;

@@ -14,6 +14,8 @@
 //!     key transactions   groups: cursors, totals    the store: rows, timers
 //!     commands      groups: members, epoch, event types
 //! ```
+//!
+//! The `README.md` of this crate explains duplicates, dead letters, schemas and retention.
 
 // In reading order; each module uses only the modules above it.
 mod chunked_map;

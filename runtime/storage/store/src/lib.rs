@@ -11,6 +11,8 @@
 //! later entries. Such a store refuses reads until the replica has applied these entries.
 //!
 //! The crate has no thread and no clock, and uses files only through [`tidings_log::Disk`].
+//!
+//! The `README.md` of this crate explains flushes and copies.
 
 // In reading order; each module uses only the modules above it.
 mod error;
