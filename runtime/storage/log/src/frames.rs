@@ -136,7 +136,8 @@ impl Frames {
             if bytes.is_empty() {
                 break;
             }
-            if bytes.chunks(4096).any(|chunk| chunk.iter().fold(0, |or, byte| or | byte) != 0) {
+            // Slices are compared with memcmp, which is fast in a debug build too.
+            if !bytes.chunks(4096).all(|chunk| [0; 4096].starts_with(chunk)) {
                 return Ok(false);
             }
             at += bytes.len() as u64;
