@@ -21,6 +21,9 @@ pub mod service;
 
 pub mod routes;
 
+#[cfg(test)]
+mod service_test;
+
 use tidings::prelude::Node;
 
 use crate::counts::Counts;

@@ -23,6 +23,9 @@ pub mod outbox;
 
 pub mod service;
 
+#[cfg(test)]
+mod service_test;
+
 use tidings::prelude::Node;
 
 use crate::outbox::Outbox;

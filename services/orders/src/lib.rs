@@ -9,5 +9,8 @@ mod saga;
 
 mod routes;
 
+#[cfg(test)]
+mod saga_test;
+
 pub use routes::routes;
 pub use saga::{KEEP_FOR, Order, Orders, PAY_WITHIN, Status};

@@ -25,6 +25,9 @@ pub mod service;
 
 pub mod routes;
 
+#[cfg(test)]
+mod service_test;
+
 use tidings::prelude::Node;
 
 use crate::directory::Directory;

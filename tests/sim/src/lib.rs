@@ -48,7 +48,7 @@ pub mod results;
 pub mod crash;
 
 #[cfg(test)]
-mod faults_test;
+mod run_test;
 
 pub use plan::Plan;
 pub use run::{RunFailure, RunReport, keep_panics, run};

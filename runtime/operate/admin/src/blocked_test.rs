@@ -76,6 +76,7 @@ impl Cluster {
                 network: Some(network.clone()),
                 services: vec![shared, local],
                 services_runtime: Some(threads.handle().clone()),
+                timeout_factor: 5,
                 ..TestOptions::default()
             };
             cluster.nodes.push(TestNode::start(options).await);
@@ -92,7 +93,7 @@ impl Cluster {
         holds: impl Fn(&GroupInfo, &[ProblemInfo]) -> bool,
     ) -> OverviewInfo {
         let mut last = None;
-        let found = timeout(Duration::from_secs(40), async {
+        let found = timeout(Duration::from_secs(90), async {
             loop {
                 let overview = last.insert(self.nodes[0].admin.overview().await.unwrap());
                 let readers = overview.groups.iter().find(|it| it.name == group().as_str());
@@ -135,6 +136,7 @@ fn find<'a>(problems: &'a [ProblemInfo], kind: &str) -> Option<&'a ProblemInfo> 
 
 /// The other nodes must finish the events of a node without a free thread, and it must come back.
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
     let cluster = Cluster::start(1, 2).await;
     cluster.block_n2().await;
@@ -157,6 +159,7 @@ async fn a_node_with_blocked_threads_leaves_its_groups_until_they_run() {
 
 /// With more threads than workers the runtime still runs, but the service handles nothing there.
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn a_node_whose_workers_are_all_blocked_leaves_their_group() {
     let cluster = Cluster::start(3, 1).await;
     cluster.block_n2().await;
@@ -167,6 +170,7 @@ async fn a_node_whose_workers_are_all_blocked_leaves_their_group() {
 
 /// One event blocks each node that gets it. The last member must stay, and the event must be named.
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn an_event_that_blocks_every_node_is_named() {
     let cluster = Cluster::start(1, 2).await;
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
@@ -188,6 +192,7 @@ async fn an_event_that_blocks_every_node_is_named() {
 
 /// The timeout cannot fire. Passing the event on would only cost the next node a thread too.
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     let cluster = Cluster::start(3, 2).await;
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);

@@ -1,6 +1,6 @@
 //! A handler that takes batches, for sinks where one write per event would be slow.
 //!
-//! Run it with `cargo run -p tidings --example batch`.
+//! Run it with `cargo run -p tidings -F examples --example batch`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ impl Archive {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), PublishError> {
+pub(crate) async fn main() -> Result<(), PublishError> {
     let n_writes = Arc::new(AtomicUsize::new(0));
     let for_worker = Arc::clone(&n_writes);
     let node = TestNode::start(move || Archive(Arc::clone(&for_worker))).await;

@@ -1,6 +1,6 @@
 //! A handler that publishes a follow-up event, which is stored together with the ack or not at all.
 //!
-//! Run it with `cargo run -p tidings --example emit`.
+//! Run it with `cargo run -p tidings -F examples --example emit`.
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
@@ -39,7 +39,7 @@ impl Invoices {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub(crate) async fn main() {
     let node = TestNode::start(|| Invoices).await;
     node.publish(OrderPlaced { order_id: 7 }).await;
 

@@ -1,6 +1,6 @@
 //! A complete service with one event type. Events of the same user are handled in order.
 //!
-//! Run it with `cargo run -p tidings --example hello`.
+//! Run it with `cargo run -p tidings -F examples --example hello`.
 //!
 //! `TestNode` keeps everything in memory. In your own `main`, write
 //! `Node::from_env()?.service(|| Hello).run().await` instead.
@@ -33,7 +33,7 @@ impl Hello {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub(crate) async fn main() {
     let node = TestNode::start(|| Hello).await;
     node.publish(UserSignedUp { user_id: 1, name: "Ada".to_owned() }).await;
     node.publish(UserSignedUp { user_id: 2, name: "Bob".to_owned() }).await;

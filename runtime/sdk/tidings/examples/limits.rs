@@ -1,6 +1,6 @@
 //! Many workers for slow handlers, with limits for the whole service and for each tenant.
 //!
-//! Run it with `cargo run -p tidings --example limits`.
+//! Run it with `cargo run -p tidings -F examples --example limits`.
 
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
@@ -44,7 +44,7 @@ impl Webhooks {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), PublishError> {
+pub(crate) async fn main() -> Result<(), PublishError> {
     let webhooks = Webhooks::default();
     let calls = Arc::clone(&webhooks.calls);
     let node = TestNode::start(move || webhooks.clone()).await;

@@ -1,6 +1,6 @@
 //! A handler that publishes a reminder for later, and a reaction to a dead letter.
 //!
-//! Run it with `cargo run -p tidings --example order_timeout`.
+//! Run it with `cargo run -p tidings -F examples --example order_timeout`.
 
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
@@ -46,7 +46,7 @@ impl Payments {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub(crate) async fn main() {
     let node = TestNode::start(|| Payments).await;
     node.publish(OrderPlaced { order_id: 1, card: "4111".into() }).await;
     node.publish(OrderPlaced { order_id: 2, card: "none".into() }).await;

@@ -1,6 +1,6 @@
 //! A read model in a redb file. Each event is applied once, even if it is delivered twice.
 //!
-//! Run it with `cargo run -p tidings --example projection`. Needs the feature `projection`.
+//! Run it with `cargo run -p tidings -F examples --example projection`. It uses the feature `projection`.
 
 use tidings::prelude::*;
 use tidings::redb::{ReadableTable, TableDefinition};
@@ -41,7 +41,7 @@ impl Revenue {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?; // on a real node: node.services_dir()
     let projection = Projection::at(dir.path().join("revenue.redb")).table(REVENUE);
     let for_worker = projection.clone();

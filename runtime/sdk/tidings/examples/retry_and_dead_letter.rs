@@ -1,6 +1,6 @@
 //! Errors in handlers: `?` retries with back-off, `.fatal()?` makes the event a dead letter.
 //!
-//! Run it with `cargo run -p tidings --example retry_and_dead_letter`.
+//! Run it with `cargo run -p tidings -F examples --example retry_and_dead_letter`.
 //!
 //! On a real node, `tidings dead ls` lists dead letters and `tidings dead redrive` delivers them again.
 
@@ -41,7 +41,7 @@ fn charge(_cents: u64, attempt: u32) -> io::Result<()> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub(crate) async fn main() {
     let node = TestNode::start(|| Payments).await;
     for (customer, cents) in [("ada", "250"), ("bob", "a lot")] {
         node.publish(PaymentRequested { customer: customer.into(), cents: cents.into() }).await;

@@ -1,6 +1,6 @@
 //! A service with an asynchronous start, a stop hook, headers, `anyhow` and a hook for metrics.
 //!
-//! Run it with `cargo run -p tidings --example webhooks`.
+//! Run it with `cargo run -p tidings -F examples --example webhooks`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -85,7 +85,7 @@ async fn count_failures(call: Call, next: Next<'_>) -> Handled {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() {
+pub(crate) async fn main() {
     let node = TestNode::builder().service_with(Webhooks::start).start().await;
     node.publish(OrderPlaced { order_id: 1 }.with_header("tenant", "acme")).await;
     node.wait_until_settled("webhooks").await;

@@ -15,7 +15,7 @@ use crate::options::LogOptions;
 use crate::support_test::{SEGMENT, hard_state, identity, index, plain, start, start_with};
 use crate::thread::{WriterThread, spawn};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 fn options() -> LogOptions {
     LogOptions::small(SEGMENT)

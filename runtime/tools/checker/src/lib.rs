@@ -67,3 +67,6 @@ mod findings;
 mod invariant;
 
 pub mod verdict;
+
+#[cfg(test)]
+mod verdict_test;

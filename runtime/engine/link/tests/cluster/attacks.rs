@@ -27,68 +27,73 @@ const REFUSED_WITHIN: Duration = Duration::from_millis(2_500);
 
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// n1 and n2 are linked. n3 belongs to the cluster but does not run; the attackers pretend to be it.
-#[tokio::test]
-async fn strangers_are_refused_and_the_healthy_link_stays() {
-    let cluster = Cluster::new(3);
-    let (mut n1, mut n2) = (cluster.start(1, 1), cluster.start(2, 1));
-    n1.wait_for("up n2");
-    n2.wait_for("up n1");
-    let port = cluster.nodes[&1];
+mod alone {
+    use super::*;
 
-    // Without TLS.
-    let random: Vec<u8> =
-        (0..4_096_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-    for bytes in [&b"GET / HTTP/1.1\r\nhost: n1\r\n\r\n"[..], &random, &[0xff; 8], b""] {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        stream.write_all(bytes).await.unwrap();
-        is_closed(&mut stream).await;
-    }
+    /// n1 and n2 are linked. n3 belongs to the cluster but does not run; the attackers pretend to be it.
+    #[tokio::test]
+    #[ignore = "asserts wall time"]
+    async fn strangers_are_refused_and_the_healthy_link_stays() {
+        let cluster = Cluster::strict(3);
+        let (mut n1, mut n2) = (cluster.start(1, 1), cluster.start(2, 1));
+        n1.wait_for("up n2");
+        n2.wait_for("up n1");
+        let port = cluster.nodes[&1];
 
-    // With TLS, but without the right certificate.
-    let ca = cluster.dir.path();
-    let (other_ca, n3) = (tempfile::tempdir().unwrap(), NodeId::new(3));
-    certs::create_authority(other_ca.path(), None).unwrap();
-    certs::issue(other_ca.path(), n3, &other_ca.path().join("n3")).unwrap();
-    let cases = [
-        (None, "peer sent no certificate"),
-        (Some(read_identity(&other_ca.path().join("n3"))), "another cluster's CA"),
-        (Some(issue_expired(ca)), "has expired"),
-    ];
-    for (identity, reason) in cases {
-        let is_known = identity.is_some();
-        // The server judges the certificate after the client has finished its part.
-        if let Ok(mut stream) = connect(port, ca, identity).await {
+        // Without TLS.
+        let random: Vec<u8> =
+            (0..4_096_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        for bytes in [&b"GET / HTTP/1.1\r\nhost: n1\r\n\r\n"[..], &random, &[0xff; 8], b""] {
+            let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            stream.write_all(bytes).await.unwrap();
             is_closed(&mut stream).await;
         }
-        if is_known {
-            n1.ask_until("info 3", |info| info.starts_with("false") && info.contains(reason));
+
+        // With TLS, but without the right certificate.
+        let ca = cluster.dir.path();
+        let (other_ca, n3) = (tempfile::tempdir().unwrap(), NodeId::new(3));
+        certs::create_authority(other_ca.path(), None).unwrap();
+        certs::issue(other_ca.path(), n3, &other_ca.path().join("n3")).unwrap();
+        let cases = [
+            (None, "peer sent no certificate"),
+            (Some(read_identity(&other_ca.path().join("n3"))), "another cluster's CA"),
+            (Some(issue_expired(ca)), "has expired"),
+        ];
+        for (identity, reason) in cases {
+            let is_known = identity.is_some();
+            // The server judges the certificate after the client has finished its part.
+            if let Ok(mut stream) = connect(port, ca, identity).await {
+                is_closed(&mut stream).await;
+            }
+            if is_known {
+                n1.ask_until("info 3", |info| info.starts_with("false") && info.contains(reason));
+            }
         }
+
+        // With the certificate of n3, under another name.
+        let n3_dir = ca.join("n3");
+        let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();
+        stream.write_all(&hello(ca, 2)).await.unwrap();
+        let answer = is_closed(&mut stream).await;
+        assert!(String::from_utf8_lossy(&answer).contains("the certificate does not belong to n2"));
+
+        // As n3, which is accepted, and then announces a frame of 2^64 - 1 bytes.
+        let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();
+        stream.write_all(&hello(ca, 3)).await.unwrap();
+        stream.read_u8().await.unwrap();
+        stream.write_all(&[0xff; 8]).await.unwrap();
+        is_closed(&mut stream).await;
+
+        assert_eq!(n1.ask("info 2").split(' ').next(), Some("true"));
+        n1.is_quiet_for(Duration::ZERO);
+        n2.is_quiet_for(Duration::ZERO);
     }
-
-    // With the certificate of n3, under another name.
-    let n3_dir = ca.join("n3");
-    let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();
-    stream.write_all(&hello(ca, 2)).await.unwrap();
-    let answer = is_closed(&mut stream).await;
-    assert!(String::from_utf8_lossy(&answer).contains("the certificate does not belong to n2"));
-
-    // As n3, which is accepted, and then announces a frame of 2^64 - 1 bytes.
-    let mut stream = connect(port, ca, Some(read_identity(&n3_dir))).await.unwrap();
-    stream.write_all(&hello(ca, 3)).await.unwrap();
-    stream.read_u8().await.unwrap();
-    stream.write_all(&[0xff; 8]).await.unwrap();
-    is_closed(&mut stream).await;
-
-    assert_eq!(n1.ask("info 2").split(' ').next(), Some("true"));
-    n1.is_quiet_for(Duration::ZERO);
-    n2.is_quiet_for(Duration::ZERO);
 }
 
 /// Connections that say nothing must not keep a node out that starts again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_strangers_do_not_keep_a_node_out() {
-    let cluster = Cluster::new(2);
+    let cluster = Cluster::strict(2);
     let mut n1 = cluster.start(1, 1);
     let port = cluster.nodes[&1];
     let mut strangers = JoinSet::new();

@@ -9,7 +9,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use rustix::process::Signal;
 use tidings_link::{LinkError, Links};
 
-use crate::process::{Cluster, Node};
+use crate::process::{Cluster, Node, TIMEOUT};
 
 /// ractor_cluster's queues have no limit, and a session that is stopped while it writes leaves its
 /// task, its buffer and its socket behind.
@@ -31,7 +31,7 @@ fn a_peer_that_does_not_read_costs_little_and_leaves_nothing_behind() {
     }
     // A redial that was under way may be open for a moment.
     let began = Instant::now();
-    while nodes[0].n_open_files() != n_open_files && began.elapsed() < Duration::from_secs(10) {
+    while nodes[0].n_open_files() != n_open_files && began.elapsed() < TIMEOUT {
         nodes[0].ask("info 2");
     }
     assert_eq!(nodes[0].n_open_files(), n_open_files);

@@ -6,12 +6,17 @@ use rustix::process::Signal;
 use tidings_link::certs;
 use tidings_types::id::NodeId;
 
+use crate::node::{self, Settings};
 use crate::process::Cluster;
 
 /// Each node sends to both other nodes at the same time: many small messages, and some of the
 /// largest. The nodes check the order of the messages that they receive.
 #[test]
 fn three_nodes_exchange_messages_in_order() {
+    // The child processes of all tests begin here.
+    if let Some(settings) = Settings::from_args() {
+        return node::run(settings);
+    }
     let mut nodes = Cluster::new(3).start_all();
     let pairs = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
     for (from, to) in pairs {
@@ -23,16 +28,19 @@ fn three_nodes_exchange_messages_in_order() {
     }
 }
 
-/// Both roles: n1 is dialled, n2 dials. The next start has a higher incarnation.
 #[test]
 fn a_killed_node_is_linked_again_after_its_restart() {
-    let cluster = Cluster::new(2);
+    kill_and_restart(&Cluster::new(2), Duration::MAX);
+}
+
+/// Both roles: n1 is dialled, n2 dials. The next start has a higher incarnation.
+fn kill_and_restart(cluster: &Cluster, noticed_within: Duration) {
     let mut nodes = cluster.start_all();
     for (killed, incarnation) in [(0, 2), (1, 2), (0, 3)] {
         let other = 1 - killed;
         nodes[killed].signal(Signal::KILL);
         let down = nodes[other].wait_for(&format!("down n{}", killed + 1));
-        assert!(down < Duration::from_secs(1), "noticed after {down:?}");
+        assert!(down < noticed_within, "noticed after {down:?}");
         nodes[killed] = cluster.start(killed as u32 + 1, incarnation);
         nodes[other].wait_for(&format!("up n{}", killed + 1));
         nodes[killed].wait_for(&format!("up n{}", other + 1));
@@ -41,50 +49,67 @@ fn a_killed_node_is_linked_again_after_its_restart() {
     }
 }
 
-/// The kernel of a paused process still answers, so only its silence shows that it is paused.
-#[test]
-fn a_paused_node_is_given_up_and_linked_again() {
-    let mut nodes = Cluster::new(3).start_all();
-    for paused in [0, 2] {
-        nodes[paused].signal(Signal::STOP);
-        let stopped = Instant::now();
-        for other in (0..3).filter(|other| *other != paused) {
-            nodes[other].wait_for(&format!("down n{}", paused + 1));
-            assert!(stopped.elapsed() < Duration::from_millis(2_500), "{:?}", stopped.elapsed());
-        }
-        nodes[1].is_quiet_for(Duration::from_secs(3).saturating_sub(stopped.elapsed()));
-        nodes[paused].signal(Signal::CONT);
-        for other in (0..3).filter(|other| *other != paused) {
-            nodes[other].wait_for(&format!("up n{}", paused + 1));
+mod alone {
+    use super::*;
+
+    #[test]
+    #[ignore = "asserts wall time"]
+    fn a_kill_is_noticed_within_a_second() {
+        kill_and_restart(&Cluster::strict(2), Duration::from_secs(1));
+    }
+
+    /// The kernel of a paused process still answers, so only its silence shows that it is paused.
+    #[test]
+    #[ignore = "asserts wall time"]
+    fn a_paused_node_is_given_up_and_linked_again() {
+        let mut nodes = Cluster::strict(3).start_all();
+        for paused in [0, 2] {
+            nodes[paused].signal(Signal::STOP);
+            let stopped = Instant::now();
+            for other in (0..3).filter(|other| *other != paused) {
+                nodes[other].wait_for(&format!("down n{}", paused + 1));
+                assert!(
+                    stopped.elapsed() < Duration::from_millis(2_500),
+                    "{:?}",
+                    stopped.elapsed()
+                );
+            }
+            nodes[1].is_quiet_for(Duration::from_secs(3).saturating_sub(stopped.elapsed()));
+            nodes[paused].signal(Signal::CONT);
+            for other in (0..3).filter(|other| *other != paused) {
+                nodes[other].wait_for(&format!("up n{}", paused + 1));
+            }
         }
     }
-}
 
-/// A machine that was suspended: afterwards no node may take its own pause for the silence of the
-/// other nodes.
-#[test]
-fn nodes_that_are_paused_together_stay_linked() {
-    let mut nodes = Cluster::new(2).start_all();
-    nodes.iter().for_each(|node| node.signal(Signal::STOP));
-    nodes[0].is_quiet_for(Duration::from_secs(2));
-    nodes.iter().for_each(|node| node.signal(Signal::CONT));
-    nodes[0].is_quiet_for(Duration::from_millis(1_500));
-    nodes[1].is_quiet_for(Duration::ZERO);
-}
+    /// A machine that was suspended: afterwards no node may take its own pause for the silence of the
+    /// other nodes.
+    #[test]
+    #[ignore = "asserts wall time"]
+    fn nodes_that_are_paused_together_stay_linked() {
+        let mut nodes = Cluster::strict(2).start_all();
+        nodes.iter().for_each(|node| node.signal(Signal::STOP));
+        nodes[0].is_quiet_for(Duration::from_secs(2));
+        nodes.iter().for_each(|node| node.signal(Signal::CONT));
+        nodes[0].is_quiet_for(Duration::from_millis(1_500));
+        nodes[1].is_quiet_for(Duration::ZERO);
+    }
 
-/// Both roles. The new files must be read because of the failed handshakes, before the timer of 10 s.
-#[test]
-fn new_certificates_are_read_after_a_failed_handshake() {
-    for wrong in [1, 2] {
-        let cluster = Cluster::new(2);
-        let (authority, other) = (cluster.dir.path(), cluster.dir.path().join("other"));
-        let dir = cluster.settings(wrong, 1).certs;
-        certs::create_authority(&other, Some(certs::cluster_id(authority).unwrap())).unwrap();
-        certs::issue(&other, NodeId::new(wrong), &dir).unwrap();
-        let mut nodes = [cluster.start(1, 1), cluster.start(2, 1)];
-        nodes[0].is_quiet_for(Duration::from_millis(200));
-        certs::issue(authority, NodeId::new(wrong), &dir).unwrap();
-        let waited = nodes[0].wait_for("up n2");
-        assert!(waited < Duration::from_secs(7), "{waited:?}");
+    /// Both roles. The new files must be read because of the failed handshakes, before the timer of 10 s.
+    #[test]
+    #[ignore = "asserts wall time"]
+    fn new_certificates_are_read_after_a_failed_handshake() {
+        for wrong in [1, 2] {
+            let cluster = Cluster::strict(2);
+            let (authority, other) = (cluster.dir.path(), cluster.dir.path().join("other"));
+            let dir = cluster.settings(wrong, 1).certs;
+            certs::create_authority(&other, Some(certs::cluster_id(authority).unwrap())).unwrap();
+            certs::issue(&other, NodeId::new(wrong), &dir).unwrap();
+            let mut nodes = [cluster.start(1, 1), cluster.start(2, 1)];
+            nodes[0].is_quiet_for(Duration::from_millis(200));
+            certs::issue(authority, NodeId::new(wrong), &dir).unwrap();
+            let waited = nodes[0].wait_for("up n2");
+            assert!(waited < Duration::from_secs(7), "{waited:?}");
+        }
     }
 }

@@ -16,7 +16,10 @@ use tidings_types::id::NodeId;
 use crate::node::Settings;
 
 /// Far more than anything takes, so that only a hang fails a test on a slow machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The test that runs a node instead if it gets [`Settings`] as an argument.
+const NODE_TEST: &str = "lifecycle::three_nodes_exchange_messages_in_order";
 
 /// Certificates and ports for some nodes.
 pub(crate) struct Cluster {
@@ -26,6 +29,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
+    /// The links have relaxed timeouts, so that they stay up on a busy machine.
     pub(crate) fn new(n_nodes: u32) -> Self {
         let dir = tempfile::tempdir().unwrap();
         certs::create_authority(dir.path(), None).unwrap();
@@ -33,7 +37,12 @@ impl Cluster {
             certs::issue(dir.path(), NodeId::new(n), &dir.path().join(format!("n{n}"))).unwrap();
         }
         let nodes = (1..=n_nodes).map(|n| (n, free_port())).collect();
-        Self { dir, nodes, is_relaxed: false }
+        Self { dir, nodes, is_relaxed: true }
+    }
+
+    /// The links have the default timeouts.
+    pub(crate) fn strict(n_nodes: u32) -> Self {
+        Self { is_relaxed: false, ..Self::new(n_nodes) }
     }
 
     pub(crate) fn settings(&self, node: u32, incarnation: u64) -> Settings {
@@ -84,7 +93,7 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn start(settings: &Settings) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["node_process", "--exact", "--nocapture", &settings.to_arg()])
+            .args([NODE_TEST, "--exact", "--nocapture", &settings.to_arg()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

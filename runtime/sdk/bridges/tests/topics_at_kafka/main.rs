@@ -1,5 +1,4 @@
 //! Topics at Kafka, with the in-memory test cluster of librdkafka.
-#![cfg(feature = "kafka")]
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,9 +20,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 mod bridges;
-
 mod keys;
-
 mod operations;
 
 const LIMIT: Duration = Duration::from_secs(60);

@@ -261,6 +261,9 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     node.pause(&group()).await.unwrap();
     let mut published = Vec::new();
     for _ in 0..(WINDOW + 8_000) / events.len() {
+        // The mock cluster keeps only 5 MiB of a partition, so the reader must not fall far behind.
+        let n_read_min = published.len().saturating_sub(8_000) as u64;
+        wait_for_bridge(&running, "broker.orders.shop", |it| n_read_min <= it.copied).await;
         published.extend(publisher.publish_all(&events).await.unwrap());
     }
     let is_full = |it: &BridgeInfo| WINDOW as u64 <= it.copied && it.lag.is_some();

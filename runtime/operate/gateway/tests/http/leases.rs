@@ -1,0 +1,371 @@
+//! Consumers over HTTP get the order, retries and dead letters of a Rust service, within their credentials.
+
+use std::thread;
+
+use axum::Router;
+use serde_json::{Value, json};
+use tidings_types::layout::command::Command;
+use tidings_types::name::GroupName;
+
+use crate::common::{Answer, Served, pause};
+use crate::{EVENTS, served};
+
+pub(crate) const LEASE: &str = "/v1/groups/mail/lease";
+const GROUP: &str = "/v1/groups/mail";
+/// This lease outlasts every test.
+pub(crate) const ONE_EVENT: &str = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":600000}"#;
+
+pub(crate) fn publish(node: &Served, keys: &[&str]) {
+    let event =
+        |key| json!({"type": "a.v1", "key": key, "data": 1, "headers": [["traceparent", "t"]]});
+    let lines: Vec<_> = keys.iter().map(|key| event(key).to_string()).collect();
+    assert_eq!(node.post_lines(EVENTS, &lines.join("\n")).status, 201);
+}
+
+/// The path for reports, and the offset and attempt of the only event.
+#[track_caller]
+pub(crate) fn leased(answer: &Answer) -> (String, (u64, u64)) {
+    let lease = answer.json();
+    assert_eq!(lease["events"].as_array().map(Vec::len), Some(1), "{lease}");
+    let number = |field: &str| lease["events"][0][field].as_u64().unwrap();
+    (
+        format!("/v1/leases/{}", lease["lease"].as_str().unwrap()),
+        (number("offset"), number("attempt")),
+    )
+}
+
+/// A report with one outcome, which has these fields in addition to its position.
+pub(crate) fn report(offset: u64, mut fields: Value) -> String {
+    (fields["topic"], fields["offset"]) = ("users".into(), offset.into());
+    json!({"outcomes": [fields]}).to_string()
+}
+
+pub(crate) fn ack(offset: u64) -> String {
+    report(offset, json!({"outcome": "ack"}))
+}
+
+#[track_caller]
+fn wait_for_group(node: &Served, field: &str, expected: &Value) {
+    let has_it = || node.get(GROUP).json()[field] == *expected;
+    assert!((0..6_000).any(|_| has_it() || pause()), "{field}: {}", node.get(GROUP).text());
+}
+
+/// Each step asks another node than the step before, so leases are reported at nodes that have not granted them.
+#[test]
+fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann", "ann", "ann"]);
+    let (first, event) = leased(&nodes[0].post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 1));
+    // The lease must outlast a change of the leader.
+    let successor = nodes.iter().map(|node| node.admin.node()).rfind(|it| !it.is_leader()).unwrap();
+    let transfer = || {
+        nodes
+            .iter()
+            .for_each(|node| node.admin.node().control().transfer_leadership(successor.id()));
+        pause()
+    };
+    assert!((0..6_000).any(|_| successor.is_leader() || transfer()));
+    wait_for_group(&nodes[1], "members", &json!(["n1"]));
+    let nothing = nodes[1].post(LEASE, r#"{"topics":["users"],"wait_ms":200}"#);
+    assert_eq!(nothing.json(), json!({"events": []}));
+
+    let retry = report(0, json!({"outcome": "retry", "error": "no mail server"}));
+    assert_eq!(nodes[1].post(&first, &retry).json()["open"], 0);
+    assert_eq!(nodes[2].post(&first, &ack(0)).code(), "T0312");
+    let (second, event) = leased(&nodes[2].post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 2));
+    let emit = json!([{"topic": "mails", "type": "sent.v1", "key": "ann", "data": {"n": 1}}]);
+    assert_eq!(
+        nodes[0].post(&second, &report(0, json!({"outcome": "ack", "emit": emit}))).status,
+        200
+    );
+
+    for (offset, outcome) in [(1, "dead_letter"), (2, "skip")] {
+        let (lease, event) = leased(&nodes[1].post(LEASE, ONE_EVENT));
+        assert_eq!(event, (offset, 1));
+        let outcome = report(offset, json!({"outcome": outcome, "error": "no address"}));
+        assert_eq!(nodes[2].post(&lease, &outcome).status, 200);
+    }
+    wait_for_group(&nodes[0], "lag", &json!(0));
+    let dead = nodes[0].get("/v1/groups/mail/dead/users/1").json();
+    assert_eq!([&dead["reason"], &dead["message"]], ["fatal", "no address"]);
+    let cause = nodes[0].get(EVENTS).json()["events"][0]["id"].clone();
+    let mails = nodes[1].get("/v1/topics/mails/events").json();
+    assert_eq!((&mails["next"], &mails["events"][0]["data"]), (&json!(1), &json!({"n": 1})));
+    let headers = json!([["causationid", cause], ["source", "mail"], ["traceparent", "t"]]);
+    assert_eq!(mails["events"][0]["headers"], headers);
+}
+
+/// A lone node has no failure detector, and must still leave.
+#[test]
+#[ignore = "takes seconds"]
+fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
+    let node = Served::start_in_memory();
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&node, &["ann"]);
+    let short = r#"{"topics":["users"],"wait_ms":15000,"lease_ms":1000}"#;
+    let (expired, _) = leased(&node.post(LEASE, short));
+    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
+    assert_eq!(event, (0, 2));
+    assert_eq!(node.post(&expired, &ack(0)).code(), "T0312");
+    assert_eq!(node.get(GROUP).json()["state"], "running");
+    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+
+    wait_for_group(&node, "members", &json!([]));
+    assert_eq!(node.get("/v1/services").json(), json!([]));
+    publish(&node, &["bob"]);
+    let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
+    assert_eq!((event, node.post(&lease, &ack(1)).status), ((1, 1), 200));
+}
+
+/// The old client waits at one node while the new client comes at another. The old client would skip the new
+/// events, so it must be refused until an operator accepts the rollback.
+#[test]
+#[ignore = "takes seconds"]
+fn a_client_that_lacks_a_topic_or_a_type_of_its_group_gets_no_events() {
+    let nodes = Served::start_cluster();
+    for topic in ["users", "orders"] {
+        assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
+    }
+    let old = r#"{"topics":["users"],"types":["old.v1"],"wait_ms":30000}"#;
+    let new = |wait_ms: u64| {
+        let (topics, types) = (["users", "orders"], ["old.v1", "a.v1"]);
+        json!({"topics": topics, "types": types, "wait_ms": wait_ms}).to_string()
+    };
+    let refusal = |answer: Answer| {
+        assert_eq!(answer.status, 409, "{}", answer.text());
+        answer.json()["detail"].as_str().unwrap().to_owned()
+    };
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| nodes[0].post(LEASE, old));
+        wait_for_group(&nodes[1], "members", &json!(["n1"]));
+        assert_eq!(nodes[1].post(LEASE, &new(0)).status, 200);
+        publish(&nodes[1], &["ann"]);
+        assert!(refusal(waiting.join().unwrap()).contains("also reads the topic orders"));
+    });
+    let (lease, event) = leased(&nodes[1].post(LEASE, &new(15_000)));
+    assert_eq!((event, nodes[1].post(&lease, &ack(0)).status), ((0, 1), 200));
+
+    wait_for_group(&nodes[2], "members", &json!([]));
+    assert_eq!(
+        nodes[2].ask("DELETE", "/v1/groups/mail/topics/orders", "", "").json()["topic"],
+        "orders"
+    );
+    assert!(refusal(nodes[0].post(LEASE, old)).contains("handles the type \"a.v1\""));
+    assert!(refusal(nodes[0].post(LEASE, ONE_EVENT)).contains("handles the type"));
+    assert_eq!(nodes[2].post("/v1/groups/mail/forget", r#"{"type":"a.v1"}"#).status, 200);
+    publish(&nodes[1], &["bob"]);
+    assert_eq!(leased(&nodes[0].post(LEASE, old)).1, (1, 1));
+}
+
+/// The canary has gone, so nothing runs the group. Its removal would deliver all settled events again.
+#[test]
+#[ignore = "takes seconds"]
+fn after_a_withdrawn_canary_the_problem_names_the_clients_and_a_remedy_that_loses_nothing() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    let lease = |types: &[&str]| {
+        nodes[0]
+            .post(LEASE, &json!({"topics": ["users"], "types": types, "wait_ms": 0}).to_string())
+            .status
+    };
+    let problem_with = |command: &str| {
+        let problems = || nodes[1].get("/v1/status").json()["problems"].take();
+        let is_only = |all: &Value| all[0]["command"] == command && all[1].is_null();
+        let found = (0..6_000).map(|_| problems()).find(|all| is_only(all) || pause());
+        found.unwrap_or_else(|| panic!("{}", problems()))[0].to_string()
+    };
+    assert_eq!(lease(&["a.v1", "b.v1"]), 200);
+    wait_for_group(&nodes[1], "members", &json!([]));
+    publish(&nodes[0], &["ann", "bob"]);
+    assert_eq!(lease(&["a.v1"]), 409);
+    let problem = problem_with("tidings group forget mail --type b.v1");
+    assert!(problem.contains("lack the type b.v1") && problem.contains(" at n1"), "{problem}");
+
+    assert_eq!(nodes[0].post(EVENTS, r#"{"type":"b.v1","key":"cy","data":1}"#).status, 201);
+    assert!(
+        problem_with("tidings group forget mail --type b.v1 --dry-run")
+            .contains("1 pending event ")
+    );
+    let forgotten = nodes[2].post("/v1/groups/mail/forget", r#"{"type":"b.v1"}"#).json();
+    assert_eq!((&forgotten["waiting_events"], lease(&["a.v1"])), (&json!(1), 200));
+    assert!(problem_with("tidings group ls").contains("mail has lost 1 unhandled event"));
+}
+
+/// The group is deleted while the node is away from it, and the next request creates it again.
+#[test]
+fn a_node_with_clients_follows_a_group_that_is_created_again() {
+    let served = Served::start_in_memory();
+    assert_eq!(served.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&served, &["ann"]);
+    let (lease, _) = leased(&served.post(LEASE, ONE_EVENT));
+    let node = served.admin.node();
+    node.core().block_on(async {
+        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let (group, member, incarnation) = membership.unwrap();
+        // The node joins again soon after each removal.
+        let leave = Command::LeaveGroup { group, node: member, incarnation };
+        while tokio::join!(node.run(leave.clone()), node.run(Command::RemoveGroup { group }))
+            .1
+            .is_err()
+        {}
+    });
+    assert_eq!(leased(&served.post(LEASE, ONE_EVENT)).1, (0, 1));
+    assert_eq!(served.post(&lease, &ack(0)).code(), "T0312");
+}
+
+#[test]
+fn bad_requests_change_nothing() {
+    let service = crate::obedient(tokio::sync::watch::channel(true).1);
+    let of_service = format!("/v1/groups/{}/lease", service.group);
+    let node = Served::start_with(vec![service], Router::new(), None);
+    node.post("/v1/topics", r#"{"name":"users"}"#);
+    for (path, body, code) in [
+        (LEASE, r#"{"topics":[]}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"types":[""]}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"max_events":33}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"wait_ms":30001}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"lease_ms":999}"#, "T0203"),
+        (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
+        (&of_service, ONE_EVENT, "T0307"),
+        ("/v1/groups/mail.n1/lease", ONE_EVENT, "T0307"),
+        ("/v1/leases/nothing", "{}", "T0312"),
+        ("/v1/leases/1.ab.mail", "{}", "T0312"),
+    ] {
+        assert_eq!(node.post(path, body).code(), code, "{path} {body}");
+    }
+    assert_eq!(node.get(GROUP).status, 404);
+
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    let good = json!({"topic": "users", "offset": 0, "outcome": "ack"});
+    for bad in [
+        json!({"outcomes": [good, {"topic": "users", "offset": 7, "outcome": "ack"}]}).to_string(),
+        json!({"outcomes": [good, good]}).to_string(),
+        report(0, json!({"outcome": "skip", "emit": [{"topic": "a", "type": "a", "data": 1}]})),
+        report(0, json!({"outcome": "ack", "emit": [{"topic": "a", "type": "a b", "data": 1}]})),
+        report(0, json!({"outcome": "ack", "delay_ms": 5})),
+    ] {
+        assert_eq!(node.post(&lease, &bad).status, 422, "{bad}");
+    }
+    assert_eq!(node.post(&lease, "{}").json(), json!({"open": 1, "expires_in_ms": 600_000}));
+    assert_eq!(node.post(&lease, &ack(0)).status, 200);
+}
+
+/// The gateway is told to end while a lease is open. It must still take the report, or the event would repeat.
+#[test]
+fn a_draining_node_ends_waiting_requests_and_takes_reports() {
+    let mut node = served();
+    publish(&node, &["ann"]);
+    let (lease, _) = leased(&node.post(LEASE, ONE_EVENT));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| node.post(LEASE, ONE_EVENT));
+        wait_for_group(&node, "workers", &json!(2));
+        assert_eq!(node.post("/v1/nodes/n1/drain", "{}").status, 202);
+        assert_eq!(waiting.join().unwrap().code(), "T0126");
+    });
+    node.end();
+    assert_eq!(node.post(&lease, "{}").json()["open"], 1);
+    assert_eq!(node.post(&lease, &ack(0)).json()["open"], 0);
+    let group = GroupName::new("mail").unwrap();
+    let lag = || node.services_runtime.block_on(node.admin.group(&group)).unwrap().lag;
+    assert!((0..6_000).any(|_| lag() == 0 || pause()));
+}
+
+/// The nodes need no token, and the credential is created and revoked at another node than the client's.
+#[test]
+fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
+    let nodes = Served::start_cluster();
+    for topic in ["users", "mails"] {
+        assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
+    }
+    publish(&nodes[0], &["ann"]);
+    nodes[0].post("/v1/groups/audit/lease", r#"{"topics":["mails"],"wait_ms":0}"#);
+    let consume = json!({"mail": ["users"], "audit": ["users"]});
+    let create = json!({"name": "mail", "consume": consume, "publish": ["mails"]}).to_string();
+    let secret =
+        nodes[0].post("/v1/credentials", &create).json()["secret"].as_str().unwrap().to_owned();
+    let ask_with = |secret: &str, node: usize, (method, path): (&str, &str), body: &str| {
+        let headers =
+            format!("content-type: application/json\r\nauthorization: Bearer {secret}\r\n");
+        nodes[node].ask(method, path, &headers, body)
+    };
+    let post = |node, path: &str, body: &str| ask_with(&secret, node, ("POST", path), body);
+
+    let (lease, _) = leased(&post(1, LEASE, ONE_EVENT));
+    let event = r#"{"type":"a.v1","data":1}"#;
+    let emit = |topic| {
+        report(0, json!({"outcome": "ack", "emit": [{"topic": topic, "type": "a", "data": 1}]}))
+    };
+    for (route, body, reason) in [
+        (("POST", EVENTS), event, "may not publish to the topic users"),
+        (("POST", &lease), &emit("users"), "may not publish to the topic users"),
+        (("POST", LEASE), r#"{"topics":["mails"]}"#, "may not read the topic mails"),
+        (("POST", "/v1/groups/audit/lease"), ONE_EVENT, "may not read the topic mails"),
+        (("POST", "/v1/groups/other/lease"), ONE_EVENT, "may not join the group other"),
+        (("POST", "/v1/leases/1.ab.other"), "{}", "may not join the group other"),
+        (("GET", "/v1/groups/other"), "", "may not join the group other"),
+        (("DELETE", GROUP), "", "token of an operator"),
+        (("GET", EVENTS), "", "token of an operator"),
+        (("POST", "/v1/credentials"), &create, "token of an operator"),
+        (("GET", "/metrics"), "", "token of an operator"),
+    ] {
+        let refused = ask_with(&secret, 2, route, body);
+        assert!(refused.code() == "T0218" && refused.text().contains(reason), "{}", refused.text());
+    }
+    assert_eq!(post(2, "/v1/topics/mails/events", event).status, 201);
+    assert_eq!(post(2, &lease, &emit("mails")).status, 200);
+    assert!((0..3).all(|node| ask_with(&secret, node, ("GET", GROUP), "").status == 200));
+    for wrong in [format!("tidings:mail:{}", "0".repeat(64)), "tidings:mail".to_owned()] {
+        assert_eq!(ask_with(&wrong, 1, ("GET", GROUP), "").code(), "T0212");
+    }
+
+    wait_for_group(&nodes[0], "workers", &json!(0));
+    thread::scope(|scope| {
+        let waiting = scope.spawn(|| post(1, LEASE, ONE_EVENT));
+        wait_for_group(&nodes[0], "workers", &json!(1));
+        assert_eq!(nodes[0].ask("DELETE", "/v1/credentials/mail", "", "").status, 200);
+        assert_eq!(post(2, "/v1/topics/mails/events", event).code(), "T0212");
+        assert_eq!(waiting.join().unwrap().code(), "T0212");
+    });
+}
+
+/// The leader removes a node that it has not heard from, and gives its events to other clients.
+#[test]
+fn a_removal_from_the_group_ends_the_leases_of_a_node() {
+    let nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann"]);
+    let (lease, _) = leased(&nodes[0].post(LEASE, ONE_EVENT));
+    let too_late = report(0, json!({"outcome": "retry", "delay_ms": 86_400_001}));
+    assert_eq!(nodes[0].post(&lease, &too_late).status, 422);
+    let node = nodes[0].admin.node();
+    node.core().block_on(async {
+        node.catch_up().await.unwrap();
+        let membership = node.read_state(|state| state.memberships().next()).await.unwrap();
+        let (group, member, incarnation) = membership.unwrap();
+        node.run(Command::LeaveGroup { group, node: member, incarnation }).await.unwrap();
+    });
+    assert!(
+        (0..6_000).any(|_| nodes[0].post(&lease, r#"{"outcomes":[]}"#).status == 410 || pause())
+    );
+    assert_eq!(leased(&nodes[0].post(LEASE, ONE_EVENT)).1, (0, 1), "the event keeps its attempts");
+}
+
+/// The client sends its heartbeats to another node, and must learn that it has to stop.
+#[test]
+fn a_lease_ends_with_its_node() {
+    let mut nodes = Served::start_cluster();
+    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    publish(&nodes[0], &["ann"]);
+    let follower = nodes.iter().position(|it| !it.admin.node().is_leader()).unwrap();
+    let mut granting = nodes.remove(follower);
+    let (lease, _) = leased(&granting.post(LEASE, ONE_EVENT));
+    assert_eq!(nodes[0].post(&lease, "{}").status, 200);
+    drop(granting.services_runtime.block_on(granting.core.take().unwrap().crash()));
+    let (next, _) = leased(&nodes[1].post(LEASE, ONE_EVENT));
+    assert_eq!(nodes[0].post(&lease, "{}").code(), "T0312");
+    assert_eq!(nodes[0].post(&next, &ack(0)).status, 200);
+}

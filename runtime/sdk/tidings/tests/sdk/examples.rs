@@ -1,0 +1,31 @@
+//! The examples are compiled as modules here, so that `cargo test` need not link each of them.
+
+#[path = "../../examples/batch.rs"]
+mod batch;
+#[path = "../../examples/emit.rs"]
+mod emit;
+#[path = "../../examples/hello.rs"]
+mod hello;
+#[path = "../../examples/limits.rs"]
+mod limits;
+#[path = "../../examples/order_timeout.rs"]
+mod order_timeout;
+#[path = "../../examples/projection.rs"]
+mod projection;
+#[path = "../../examples/retry_and_dead_letter.rs"]
+mod retry_and_dead_letter;
+#[path = "../../examples/webhooks.rs"]
+mod webhooks;
+
+/// Each example asserts its own result.
+#[test]
+fn all_examples_run() {
+    batch::main().unwrap();
+    emit::main();
+    hello::main();
+    limits::main().unwrap();
+    order_timeout::main();
+    projection::main().unwrap();
+    retry_and_dead_letter::main();
+    webhooks::main();
+}

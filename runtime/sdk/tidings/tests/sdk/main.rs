@@ -1,0 +1,11 @@
+//! The crate as the author of a service uses it, on whole nodes inside the test process.
+
+mod authoring;
+mod cluster;
+mod examples;
+mod faults;
+#[cfg(feature = "http")]
+mod node;
+mod services;
+mod state;
+mod values;

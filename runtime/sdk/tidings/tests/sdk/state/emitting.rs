@@ -1,0 +1,161 @@
+//! The ids of emitted events, and the reports of emitted events that are dropped or never end.
+
+use std::collections::BTreeSet;
+
+use tidings::api::ProblemInfo;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+
+use super::*;
+
+/// Its key says what its handler does.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "pings", type = "ping.v1", key = mode)]
+struct Ping {
+    mode: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "pongs", type = "pong.v1", key = mode)]
+struct Pong {
+    mode: String,
+}
+
+fn ping(mode: &str) -> Ping {
+    Ping { mode: mode.to_owned() }
+}
+
+struct Player;
+
+impl Service for Player {
+    const GROUP: &'static str = "player";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::ping).on(Self::timer)
+    }
+}
+
+impl Stateful for Player {
+    type State = u32;
+}
+
+impl Player {
+    async fn ping(&mut self, _: &mut u32, Ping { mode }: Ping, cx: &mut Cx) -> Handled {
+        match mode.as_str() {
+            "timer" => cx.set_timer("tick", 1.secs()),
+            "poll" => cx.emit_in(500.millis(), Ping { mode }),
+            "poll with id" => cx.emit_in(500.millis(), Ping { mode }.with_id("poll-7")),
+            _ => cx.emit(Pong { mode }),
+        }
+        Ok(())
+    }
+
+    async fn timer(&mut self, _: &mut u32, _: Timer, cx: &mut Cx) -> Handled {
+        cx.emit(Pong { mode: "tick".to_owned() });
+        cx.set_timer("tick", 1.secs());
+        Ok(())
+    }
+}
+
+fn topic(name: &str) -> TopicName {
+    TopicName::new(name).expect("the name is valid")
+}
+
+async fn ids_of_pongs(node: &TestNode, n_max: usize) -> Vec<String> {
+    let events = node.admin().read(&topic("pongs"), Offset::ZERO, n_max).await.expect("it exists");
+    events.iter().map(|(_, event)| event.id().to_owned()).collect()
+}
+
+async fn problems(node: &TestNode, kind: &str) -> Vec<ProblemInfo> {
+    let all = node.admin().status().await.expect("the node runs").problems;
+    all.into_iter().filter(|problem| problem.kind == kind).collect()
+}
+
+/// As after a restore, a second cluster gets the same events at other offsets and times.
+#[tokio::test(start_paused = true)]
+async fn another_history_emits_the_same_ids_also_from_timers() {
+    let mut histories = Vec::new();
+    for n_before in 0..2 {
+        let node = TestNode::start(|| Player).await;
+        for _ in 0..n_before {
+            node.publish(ping("poll")).await;
+            sleep(3.secs()).await;
+        }
+        node.publish(ping("once").with_id("a")).await;
+        node.publish(ping("timer").with_id("b")).await;
+        sleep(10.secs()).await;
+        histories.push(ids_of_pongs(&node, 4).await);
+    }
+    assert_eq!(histories[0], histories[1]);
+    assert_eq!(BTreeSet::from_iter(&histories[0]).len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replay_is_stored_again_with_the_same_id() {
+    let node = TestNode::start(|| Player).await;
+    let cause = node.publish(ping("once")).await;
+    node.wait_until_settled("player").await;
+    node.admin().reset_state(&GroupName::new("player").unwrap(), false).await.unwrap();
+    node.wait_until_settled("player").await;
+    let [first, second] = ids_of_pongs(&node, 9).await.try_into().unwrap();
+    assert_eq!(first, second);
+    let history = node.admin().delivery_history(&first, true).await.unwrap();
+    assert_eq!(history.caused_by.unwrap().id, cause.id.as_str());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_emitted_duplicate_is_a_problem_and_is_in_the_history_of_its_cause() {
+    let node = TestNode::start(|| Player).await;
+    node.publish(ping("poll with id")).await;
+    sleep(5.secs()).await;
+    for (offset, expected) in [(0, &[][..]), (1, &["poll-7"])] {
+        let history =
+            node.admin().delivery_history_at(&topic("pings"), Offset::new(offset), false).await;
+        let duplicates = history.unwrap().groups.remove(0).duplicates;
+        assert_eq!(duplicates.iter().map(|it| it.id.as_str()).collect::<Vec<_>>(), expected);
+    }
+    let [problem] = problems(&node, "emitted_duplicate").await.try_into().unwrap();
+    assert!(problem.title.contains("player") && problem.detail.contains("poll-7"), "{problem:?}");
+}
+
+struct Wall;
+
+impl Service for Wall {
+    const GROUP: &'static str = "wall";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::pong)
+    }
+}
+
+impl Wall {
+    async fn pong(&mut self, Pong { mode }: Pong, cx: &mut Cx) -> Handled {
+        if mode == "rally" {
+            sleep(2.secs()).await;
+            cx.emit(Ping { mode });
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
+    let node = TestNode::builder().service(|| Player).service(|| Wall).start().await;
+    node.publish(ping("timer")).await;
+    node.publish(ping("poll")).await;
+    sleep(1.mins()).await;
+    assert!(problems(&node, "event_cycle").await.is_empty());
+
+    node.publish(ping("rally")).await;
+    sleep(1.mins()).await;
+    let cycles = problems(&node, "event_cycle").await;
+    let groups: BTreeSet<_> = cycles.iter().filter_map(|it| it.group.as_deref()).collect();
+    assert_eq!(groups, ["player", "wall"].into());
+    assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
+    let pongs = node.published::<Pong>().await;
+    assert!(28 < pongs.iter().filter(|pong| pong.mode == "rally").count(), "the cycle was cut");
+
+    node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
+    sleep(70.secs()).await;
+    assert!(problems(&node, "event_cycle").await.is_empty());
+}

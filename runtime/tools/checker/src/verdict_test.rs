@@ -1,0 +1,7 @@
+//! Tests of the verdicts on whole histories.
+
+mod common;
+mod each_invariant;
+mod model;
+mod robust;
+mod scheduling_by_key;

@@ -1,0 +1,95 @@
+//! The saga on whole nodes in memory. The clock is paused, so ten minutes take no real time.
+
+use tidings::prelude::*;
+use tidings::testkit::TestNode;
+use tokio::time::sleep;
+
+use crate::events::{
+    OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
+};
+use crate::{Order, Orders, PAY_WITHIN, Status};
+
+const ID: &str = "A-1";
+
+fn placed() -> OrderPlaced {
+    OrderPlaced { order_id: ID.to_owned(), cents: 950 }
+}
+
+fn payment(payment_id: &str) -> PaymentCaptured {
+    PaymentCaptured { order_id: ID.to_owned(), payment_id: payment_id.to_owned(), cents: 950 }
+}
+
+fn refund(payment_id: &str) -> RefundDue {
+    RefundDue { order_id: ID.to_owned(), payment_id: payment_id.to_owned(), cents: 950 }
+}
+
+fn status(order: Option<Order>) -> Status {
+    order.expect("the order exists").status
+}
+
+fn cancelled(reason: &str) -> Status {
+    Status::Cancelled { reason: reason.to_owned() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn paid_order_is_shipped_and_never_times_out() {
+    let node = TestNode::start(|| Orders).await;
+    assert_eq!(status(node.ask::<Orders>(placed()).await), Status::Unpaid);
+    sleep(PAY_WITHIN - 1.secs()).await;
+    node.publish(payment("P-1")).await;
+    sleep(PAY_WITHIN).await;
+    let order = node.ask::<Orders>(ParcelShipped { order_id: ID.to_owned() }).await;
+
+    assert_eq!(status(order), Status::Shipped);
+    assert_eq!(node.published::<OrderPaid>().await.len(), 1);
+    assert_eq!(node.published::<OrderCancelled>().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn payment_after_the_timeout_is_refunded() {
+    let node = TestNode::start(|| Orders).await;
+    node.publish(placed()).await;
+    sleep(PAY_WITHIN + 1.secs()).await;
+    assert_eq!(status(node.state::<Orders>(ID).await), cancelled("not paid in time"));
+
+    node.ask::<Orders>(payment("P-1")).await;
+    assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
+    assert_eq!(node.published::<OrderPaid>().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_parcel_is_compensated_by_a_refund() {
+    let node = TestNode::start(|| Orders).await;
+    node.publish(placed()).await;
+    node.publish(payment("P-1")).await;
+    let failed = ParcelFailed { order_id: ID.to_owned(), reason: "out of stock".to_owned() };
+
+    assert_eq!(status(node.ask::<Orders>(failed).await), cancelled("out of stock"));
+    assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_report_changes_nothing_and_second_payment_is_refunded() {
+    let node = TestNode::start(|| Orders).await;
+    node.publish(placed()).await;
+    for payment_id in ["P-1", "P-1", "P-2", "P-2"] {
+        node.publish(payment(payment_id)).await;
+    }
+    let order = node.ask::<Orders>(placed()).await;
+
+    assert_eq!(status(order), Status::Paid { payment_id: "P-1".to_owned() });
+    assert_eq!(node.published::<RefundDue>().await, [refund("P-2")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_comes_once_although_the_leader_crashes() {
+    let mut cluster = TestNode::builder().service(|| Orders).start_cluster(3).await;
+    cluster.ask::<Orders>(placed()).await;
+    let leader = cluster.leader().await;
+    cluster.crash(leader).await;
+    sleep(PAY_WITHIN + 1.secs()).await;
+    cluster.restart(leader).await;
+
+    assert_eq!(status(cluster.state::<Orders>(ID).await), cancelled("not paid in time"));
+    assert_eq!(cluster.node(leader).published::<OrderCancelled>().await.len(), 1);
+}

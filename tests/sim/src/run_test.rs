@@ -1,0 +1,63 @@
+//! Runs seeds that have found bugs, and checks that a seed repeats a run exactly.
+
+mod slow;
+
+use crate::plan::Plan;
+use crate::run::run;
+use crate::stats::Stats;
+
+fn run_all(n_nodes: usize, seeds: std::ops::Range<u64>) -> Stats {
+    let mut stats = Stats::default();
+    for seed in seeds {
+        let report = run(Plan::random(n_nodes, seed));
+        assert_eq!(report.violation, None, "{n_nodes} nodes, seed {seed}");
+        stats += report.stats;
+    }
+    stats
+}
+
+/// A new leader validates the outcomes of a stateful group before all members have resumed. A key that passes the
+/// limit of its tenant then must wait again if the last member brings a running event of that tenant.
+#[test]
+fn tenant_limit_holds_when_a_member_resumes_late() {
+    let stats = run_all(3, 410_072_006..410_072_007);
+    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
+}
+
+/// The first member that resumes is draining, so the new leader reads its running events before it knows the limit.
+#[test]
+fn tenant_limit_counts_the_events_of_a_draining_member() {
+    let stats = run_all(3, 410_192_291..410_192_292);
+    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
+}
+
+/// A lone node restarts with a torn write while it promotes two learners, whose logs are longer.
+#[test]
+fn cluster_elects_a_leader_after_a_tail_cut_during_its_growth() {
+    let stats = run_all(1, 410_441_209..410_441_210);
+    assert!(stats.tail_cuts > 0 && stats.leaderships > 1, "{stats:?}");
+}
+
+/// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
+/// reproduced. Another seed must give another run.
+#[test]
+#[ignore = "takes seconds"]
+fn seed_repeats_a_run() {
+    let sizes: &[usize] = if cfg!(debug_assertions) { &[1] } else { &[1, 3, 5] };
+    for &n_nodes in sizes {
+        let mut hashes = Vec::new();
+        for seed in [7, 8, 9] {
+            let once = run(Plan::random(n_nodes, seed).traced());
+            let again = run(Plan::random(n_nodes, seed).traced());
+            assert!(once.trace.len() > 10_000, "the trace has text");
+            assert!(once.trace == again.trace, "{n_nodes} nodes, seed {seed}: traces differ");
+            assert!(once.history == again.history, "{n_nodes} nodes, seed {seed}");
+            assert_eq!((once.hash, once.stats), (again.hash, again.stats));
+            // Writing a trace must not change the run.
+            assert_eq!(run(Plan::random(n_nodes, seed)).hash, once.hash);
+            hashes.push(once.hash);
+        }
+        hashes.dedup();
+        assert_eq!(hashes.len(), 3);
+    }
+}

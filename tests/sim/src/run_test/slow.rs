@@ -1,0 +1,78 @@
+//! Runs with so many seeds that they need a release build.
+
+mod faults;
+
+use super::run_all;
+
+/// Random faults must not violate any invariant, and must leave enough acknowledged events to
+/// check.
+#[test]
+#[ignore = "slow"]
+fn one_node_keeps_all_invariants() {
+    let stats = run_all(1, 1_000..1_050);
+    assert!(stats.acked > 5_000 && stats.powercuts > 20 && stats.kills > 20, "{stats:?}");
+}
+
+/// As above, with three nodes.
+#[test]
+#[ignore = "slow"]
+fn three_nodes_keep_all_invariants() {
+    let stats = run_all(3, 2_025..2_050);
+    assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
+    assert!(stats.duplicates > 100, "{stats:?}");
+    assert!(stats.committed_successes > 500 && stats.timer_effects > 20, "{stats:?}");
+    assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
+}
+
+/// As above, with five nodes.
+#[test]
+#[ignore = "slow"]
+fn five_nodes_keep_all_invariants() {
+    let stats = run_all(5, 3_000..3_010);
+    assert!(stats.acked > 1_500 && stats.powercuts > 5 && stats.cuts > 2, "{stats:?}");
+}
+
+/// Each situation of scheduling, of keyed state and of instances must occur, and each of its checks must have
+/// something to judge. Otherwise the seeds would pass for lack of it.
+#[test]
+#[ignore = "slow"]
+fn every_situation_occurs() {
+    let stats = run_all(1, 4_060..4_120);
+    let counts = [
+        ("duplicates", stats.duplicates, 100),
+        ("slow_attempts", stats.slow_attempts, 100),
+        ("hanging_attempts", stats.hanging_attempts, 10),
+        ("failing_attempts", stats.failing_attempts, 100),
+        ("waiting_attempts", stats.waiting_attempts, 100),
+        ("outage_attempts", stats.outage_attempts, 100),
+        ("batched_attempts", stats.batched_attempts, 10),
+        ("uncounted", stats.uncounted, 100),
+        ("ignored", stats.ignored, 100),
+        ("routed_by_type", stats.routed_by_type, 10),
+        ("forgotten_types", stats.forgotten_types, 1),
+        ("reloads", stats.reloads, 100),
+        ("beyond_tracked_pool", stats.beyond_tracked_pool, 10),
+        ("at_concurrency_limit", stats.at_concurrency_limit, 100),
+        ("at_rate_limit", stats.at_rate_limit, 10),
+        ("progress_checks", stats.progress_checks, 100),
+        ("turn_checks", stats.turn_checks, 1),
+        ("must_count_checks", stats.must_count_checks, 20),
+        ("open_breaker_checks", stats.open_breaker_checks, 5),
+        ("exhaustion_checks", stats.exhaustion_checks, 3),
+        ("committed_successes", stats.committed_successes, 2_000),
+        ("shared_commits", stats.shared_commits, 20),
+        ("committed_emits", stats.committed_emits, 50),
+        ("rejected_successes", stats.rejected_successes, 10),
+        ("edits", stats.edits, 50),
+        ("timer_effects", stats.timer_effects, 100),
+        ("expiries", stats.expiries, 20),
+        ("skipped_timers", stats.skipped_timers, 50),
+        ("reused_ids", stats.reused_ids, 3),
+        ("refused_instances", stats.refused_instances, 1),
+        ("forbidden_writes", stats.forbidden_writes, 20),
+        ("closings", stats.closings, 2),
+        ("counted_crashes", stats.counted_crashes, 20),
+    ];
+    let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
+    assert!(rare.is_empty(), "{rare:?} of {counts:?}");
+}
