@@ -149,7 +149,20 @@ fn welcome(output: &Output, config: &Config, running: &Running, duration: Durati
          ready in {} ms.",
         duration.as_millis(),
     ));
+    explain_path(output);
     output.next(&["tidings demo break notifications", "tidings tail users", "tidings status"]);
+}
+
+/// After `cargo run`, no shell finds the suggested commands, and an installation would build them again.
+fn explain_path(output: &Output) {
+    let is_from_path = std::env::args_os().next().is_some_and(|program| program == "tidings");
+    if !is_from_path
+        && let Ok(program) = std::env::current_exe()
+        && let Some(dir) = program.parent()
+    {
+        let dir = shell_quote(&dir.to_string_lossy());
+        output.hint(&format!("in another terminal, first run:  export PATH={dir}:\"$PATH\""));
+    }
 }
 
 /// Opens the dashboard. The address has been printed, in case there is no browser.

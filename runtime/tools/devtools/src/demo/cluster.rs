@@ -15,7 +15,7 @@ use tidings_launcher::readiness::wait_until_ready;
 
 use crate::demo::report::{DemoCounts, Place};
 use crate::demo::traffic::Traffic;
-use crate::demo::{Args, finish, open_browser, show};
+use crate::demo::{Args, explain_path, finish, open_browser, show};
 
 /// This directory differs from the directory of `tidings up`.
 const DIR: &str = ".tidings/demo-cluster";
@@ -106,6 +106,7 @@ fn welcome(output: &Output, cluster: &Cluster, place: &Place, ready: Duration, r
         place.urls.join(" "),
         ready.as_millis(),
     ));
+    explain_path(output);
     output.next(&["tidings demo break notifications", "tidings tail users"]);
     output.next_here(&[&cluster.command("tidings ps"), &cluster.command("tidings kill n1")]);
 }
