@@ -167,7 +167,7 @@ fn crates_use_only_those_below() {
             Some(rank) => LAYERS.iter().take(rank).map(|(_, package)| *package).collect(),
             None => vec!["tidings"],
         };
-        // The demo runs the example services.
+        // The demo and `test-node` run the example services.
         let is_service = |used: &str| {
             ["users", "notifications", "analytics"]
                 .iter()
@@ -175,7 +175,9 @@ fn crates_use_only_those_below() {
         };
         for used in own_dependencies(&folder) {
             n_uses += 1;
-            let is_shown = folder == "runtime/tools/devtools" && is_service(&used);
+            let is_shown = ["runtime/tools/devtools", "runtime/tools/cli"]
+                .contains(&folder.as_str())
+                && is_service(&used);
             if !below.contains(&used.as_str()) && !is_shown {
                 wrong.push(format!("{folder} must not use {used}"));
             }
@@ -192,7 +194,9 @@ fn crates_use_only_those_below() {
 fn files_open_with_one_sentence() {
     let opens = |source: &Source| {
         let first = source.text.lines().next().unwrap_or_default();
-        first.starts_with("//! ") && first.ends_with('.')
+        // `test-node` includes this file, and an included file cannot have an inner doc comment.
+        let mark = if source.path == "services/welcome/src/main.rs" { "// " } else { "//! " };
+        first.starts_with(mark) && first.ends_with('.')
     };
     let sources = sources();
     let wrong: Vec<_> = sources.iter().filter(|source| !opens(source)).collect();

@@ -40,7 +40,7 @@ struct System {
 impl System {
     fn start() -> Self {
         let cluster = Cluster::started(&[RELAXED]);
-        let port = http_port(&cluster, "n1");
+        let port = cluster.port("n1");
         let secret = cluster.command("credential create welcome --consume welcome=users").text();
         cluster.run("topic create users");
         let instance = start_instance(&cluster, &secret, "first.log");
@@ -128,13 +128,9 @@ impl System {
     }
 }
 
-fn http_port(cluster: &Cluster, node: &str) -> u16 {
-    cluster.at(&[node]).0[0].rsplit(':').next().unwrap().parse().unwrap()
-}
-
 fn start_instance(cluster: &Cluster, secret: &str, log: &str) -> Process {
-    let addresses = NODES.map(|node| format!("127.0.0.1:{}", http_port(cluster, node) + 2));
-    let mut command = Command::new(program_beside_binary("welcome"));
+    let addresses = NODES.map(|node| format!("127.0.0.1:{}", cluster.port(node) + 2));
+    let mut command = Command::new(example("welcome"));
     command.env("TIDINGS_CONNECT", addresses.join(",")).env("TIDINGS_CREDENTIAL", secret.trim());
     Process::start(command, cluster.folder.join(log))
 }
@@ -167,74 +163,26 @@ fn problem(nodes: &impl Cli, kind: &str) -> Value {
     })
 }
 
-/// New nodes reuse ports, which another test could take meanwhile.
-mod alone {
-    use super::*;
+#[test]
+#[ignore = "acceptance"]
+fn a_backup_under_load_brings_back_a_destroyed_cluster() {
+    let mut system = System::start();
+    let n_events =
+        system.under_load(|| commands("Back up").iter().for_each(|line| drop(system.run(line))));
+    system.cluster.run("kill n1 n2 n3");
+    NODES.iter().for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
+    commands("Restore a backup").iter().for_each(|line| drop(system.run(line)));
+    system.assert_is_back(n_events);
 
-    #[test]
-    #[ignore = "acceptance"]
-    fn a_backup_under_load_brings_back_a_destroyed_cluster() {
-        let mut system = System::start();
-        let n_events = system
-            .under_load(|| commands("Back up").iter().for_each(|line| drop(system.run(line))));
-        system.cluster.run("kill n1 n2 n3");
-        NODES
-            .iter()
-            .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
-        commands("Restore a backup").iter().for_each(|line| drop(system.run(line)));
-        system.assert_is_back(n_events);
-
-        let failure = |words| system.cluster.command(words).try_text().unwrap_err();
-        assert_contains(&failure("backup backups"), "has backups of cluster");
-        assert_contains(&failure("restore backups --data lost"), "lost is not empty");
-        let (file, _) = files(&system.cluster.folder.join("backups/events")).pop_last().unwrap();
-        flip_byte(&file, 99);
-        for words in ["backup check backups", "restore backups --data other"] {
-            assert_contains(&failure(words), file.file_name().unwrap().to_str().unwrap());
-        }
-        assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
+    let failure = |words| system.cluster.command(words).try_text().unwrap_err();
+    assert_contains(&failure("backup backups"), "has backups of cluster");
+    assert_contains(&failure("restore backups --data lost"), "lost is not empty");
+    let (file, _) = files(&system.cluster.folder.join("backups/events")).pop_last().unwrap();
+    flip_byte(&file, 99);
+    for words in ["backup check backups", "restore backups --data other"] {
+        assert_contains(&failure(words), file.file_name().unwrap().to_str().unwrap());
     }
-
-    #[test]
-    #[ignore = "acceptance"]
-    fn one_survivor_brings_back_a_cluster_that_has_lost_two_disks() {
-        let mut system = System::start();
-        system.under_load(|| ());
-        // A read waits until the node has every acknowledged event.
-        let n_events = system.cluster.at(&["n1"]).events("t").len() as u64;
-        system.cluster.run("kill n2 n3");
-        ["n2", "n3"]
-            .iter()
-            .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
-        wait_until(PATIENCE, || {
-            problem(&system.cluster, "unavailable").to_string().contains("tidings node recover")
-        });
-        system.cluster.run("kill n1");
-        let (old, mut before) = (system.cluster.folder.join("lost/cluster/n1"), None);
-        for line in commands("Recover from one surviving node") {
-            if line.contains("node recover") {
-                before.get_or_insert_with(|| files(&old));
-                assert_contains(&system.run(line), &n_events.to_string());
-            } else {
-                system.run(line);
-            }
-        }
-        system.assert_is_back(n_events);
-        assert!(before == Some(files(&old)), "the survivor's directory was changed");
-
-        system.cluster.run("kill n1");
-        let mut serve = system.cluster.serve("n1");
-        serve.env("TIDINGS_NODE__DATA_DIR", old.join("data"));
-        assert_contains(&serve.try_text().unwrap_err(), "the data directory belongs to cluster");
-        serve.env("TIDINGS_CLUSTER__CERTS", &old);
-        let _old_node = Process::start(serve, system.cluster.folder.join("old.log"));
-        eventually(PATIENCE, || {
-            let nodes = system.cluster.at(&["n2"]).try_run("node ls")?;
-            let is_refused = nodes[0]["state"] != "up"
-                && nodes[0]["link_error"].to_string().contains("certificate");
-            is_refused.then_some(()).ok_or(nodes[0].to_string())
-        });
-    }
+    assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
 }
 
 /// One reader has seen only events that the backup has. The other reader has seen 100 more.
@@ -315,7 +263,7 @@ fn a_node_finds_damage_that_nobody_reads() {
     assert_contains(&problem(&node, "damaged")["error"].to_string(), "segment 0 is damaged");
 }
 
-mod manual {
+mod release {
     use super::*;
 
     fn disk_bytes(dir: &Path) -> u64 {
@@ -328,7 +276,7 @@ mod manual {
 
     /// An event of the quiet topic is in every part of the log.
     #[test]
-    #[ignore = "it publishes 5 GiB"]
+    #[ignore = "release"]
     fn ten_events_outlive_a_busy_topic_a_restart_and_every_node() {
         const NEWEST_SEGMENTS_BYTES: u64 = 512 << 20;
         let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__BYTES", "512MiB")]);
@@ -366,5 +314,50 @@ mod manual {
             assert_small(&new);
         }
         println!("n4, n5 and n6 have the ten events at their offsets");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn one_survivor_brings_back_a_cluster_that_has_lost_two_disks() {
+        let mut system = System::start();
+        system.under_load(|| ());
+        // A read waits until the node has every acknowledged event.
+        let n_events = system.cluster.at(&["n1"]).events("t").len() as u64;
+        system.cluster.run("kill n2 n3");
+        ["n2", "n3"]
+            .iter()
+            .for_each(|node| fs::remove_dir_all(system.cluster.file(node, "data")).unwrap());
+        wait_until(PATIENCE, || {
+            problem(&system.cluster, "unavailable").to_string().contains("tidings node recover")
+        });
+        system.cluster.run("kill n1");
+        let (old, mut before) = (system.cluster.folder.join("lost/cluster/n1"), None);
+        for line in commands("Recover from one surviving node") {
+            if line.contains("node recover") {
+                before.get_or_insert_with(|| files(&old));
+                assert_contains(&system.run(line), &n_events.to_string());
+            } else {
+                system.run(line);
+            }
+        }
+        system.assert_is_back(n_events);
+        assert!(before == Some(files(&old)), "the survivor's directory was changed");
+
+        system.cluster.run("kill n1");
+        let mut serve = system.cluster.serve("n1");
+        serve.env("TIDINGS_NODE__DATA_DIR", old.join("data"));
+        assert_contains(&serve.try_text().unwrap_err(), "the data directory belongs to cluster");
+        serve.env("TIDINGS_CLUSTER__CERTS", &old);
+        let _old_node = Process::start(serve, system.cluster.folder.join("old.log"));
+        eventually(PATIENCE, || {
+            let nodes = system.cluster.at(&["n2"]).try_run("node ls")?;
+            let is_refused = nodes[0]["state"] != "up"
+                && nodes[0]["link_error"].to_string().contains("certificate");
+            is_refused.then_some(()).ok_or(nodes[0].to_string())
+        });
     }
 }

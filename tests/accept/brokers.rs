@@ -1,8 +1,8 @@
 //! Bridges and topics at a broker, with real servers of NATS, Kafka and RabbitMQ.
 //!
-//! `ACCEPT_BROKER` chooses the broker, and the tests of other brokers are skipped. If it is a URL, the
-//! tests create streams, topics or queues there whose names begin with `tidings-test`, and the tests
-//! that need to stop or configure the server are skipped.
+//! A test of one broker names that broker. The other tests use NATS, or the broker in `ACCEPT_BROKER`. If that
+//! is a URL, they create streams, topics or queues there whose names begin with `tidings-test`. A test that
+//! stops or configures its server always starts a server of its own.
 
 mod route;
 mod server;

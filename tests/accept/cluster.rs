@@ -43,44 +43,6 @@ fn a_publish_without_a_majority_is_refused_and_not_stored() {
     assert!(servers.events("t").iter().all(|event| event["data"] == 5));
 }
 
-/// A leader that is suspended for more than a second answers late. Meanwhile the node of the
-/// publishers has resent its batches, so the leader gets them twice. At last that leader is killed.
-#[test]
-#[ignore = "acceptance"]
-fn batches_that_are_sent_again_are_stored_once_and_in_order() {
-    let cluster = Cluster::started(&[RELAXED]);
-    let leader = cluster.leader();
-    let (pid, follower) = (cluster.pid(&leader), cluster.at(&[&cluster.with_role("follower")]));
-    let publish = |key, goes_on: &dyn Fn() -> bool| {
-        let mut n_sent = 0;
-        let events = (0..).take_while(|_| goes_on()).map(|n| {
-            n_sent += 1;
-            sleep(millis(if n % 50 == 0 { 10 } else { 0 }));
-            format!(r#"{{"type":"a.v1","key":"{key}","data":{n}}}"#)
-        });
-        follower.publish_all("t", events).unwrap();
-        (key, n_sent)
-    };
-    let sent = meanwhile(["a", "b", "c", "d"], publish, || {
-        for _ in 0..5 {
-            sleep(millis(500));
-            signal(pid, Signal::STOP);
-            sleep(millis(1_250));
-            signal(pid, Signal::CONT);
-        }
-        cluster.run(&format!("kill {leader}"));
-        cluster.run(&format!("revive {leader}"));
-    });
-
-    let events = follower.events("t");
-    for (key, n_sent) in sent {
-        let stored = events.iter().filter(|it| it["key"] == key).map(|it| number(&it["data"]));
-        assert!(0 < n_sent && stored.eq(0..n_sent), "the {n_sent} events of {key} differ");
-    }
-    cluster.run("down");
-    assert!(has_a_batch_twice(&cluster.file(&leader, "data")), "no batch was sent again");
-}
-
 /// Reads the log of a stopped node since its newest checkpoint.
 fn has_a_batch_twice(data: &Path) -> bool {
     let disk = RealDisk::open(data).unwrap();
@@ -94,4 +56,46 @@ fn has_a_batch_twice(data: &Path) -> bool {
     batches
         .filter(|batch| batch.producer != ProducerId::NONE)
         .any(|batch| !seen.insert((batch.producer, batch.sequence)))
+}
+
+mod slow {
+    use super::*;
+
+    /// A leader that is suspended for more than a second answers late. Meanwhile the node of the
+    /// publishers has resent its batches, so the leader gets them twice. At last that leader is killed.
+    #[test]
+    #[ignore = "slow"]
+    fn batches_that_are_sent_again_are_stored_once_and_in_order() {
+        let cluster = Cluster::started(&[RELAXED]);
+        let leader = cluster.leader();
+        let (pid, follower) = (cluster.pid(&leader), cluster.at(&[&cluster.with_role("follower")]));
+        let publish = |key, goes_on: &dyn Fn() -> bool| {
+            let mut n_sent = 0;
+            let events = (0..).take_while(|_| goes_on()).map(|n| {
+                n_sent += 1;
+                sleep(millis(if n % 50 == 0 { 10 } else { 0 }));
+                format!(r#"{{"type":"a.v1","key":"{key}","data":{n}}}"#)
+            });
+            follower.publish_all("t", events).unwrap();
+            (key, n_sent)
+        };
+        let sent = meanwhile(["a", "b", "c", "d"], publish, || {
+            for _ in 0..5 {
+                sleep(millis(500));
+                signal(pid, Signal::STOP);
+                sleep(millis(1_250));
+                signal(pid, Signal::CONT);
+            }
+            cluster.run(&format!("kill {leader}"));
+            cluster.run(&format!("revive {leader}"));
+        });
+
+        let events = follower.events("t");
+        for (key, n_sent) in sent {
+            let stored = events.iter().filter(|it| it["key"] == key).map(|it| number(&it["data"]));
+            assert!(0 < n_sent && stored.eq(0..n_sent), "the {n_sent} events of {key} differ");
+        }
+        cluster.run("down");
+        assert!(has_a_batch_twice(&cluster.file(&leader, "data")), "no batch was sent again");
+    }
 }

@@ -14,21 +14,16 @@ use crate::harness::*;
 const N_KEYS: u64 = 20;
 
 /// An example service: its interpreter, its file and its group.
-type Example = (&'static str, &'static str, &'static str);
+type Example = (fn() -> Command, &'static str, &'static str);
 
-const PYTHON: Example = ("python3", "services/welcome-python/welcome.py", "welcome-py");
-const TYPESCRIPT: Example = ("node", "services/welcome-typescript/welcome.mts", "welcome-ts");
+const PYTHON: Example = (|| python(""), "services/welcome-python/welcome.py", "welcome-py");
+const TYPESCRIPT: Example = (typescript, "services/welcome-typescript/welcome.mts", "welcome-ts");
 
-fn can_run_typescript() -> bool {
-    if !is_installed("node") {
-        return false;
-    }
-    let feature = Command::new("node").args(["-p", "process.features.typescript"]).text();
-    let can_run = feature.trim() == "strip";
-    if !can_run {
-        skip("this Node.js cannot run TypeScript; version 22.18 can");
-    }
-    can_run
+fn typescript() -> Command {
+    const INSTALL: &str = "micromamba install --channel conda-forge nodejs=24";
+    let feature = tool("node", INSTALL).args(["-p", "process.features.typescript"]).text();
+    assert_eq!(feature.trim(), "strip", "this test needs Node.js 22.18 or newer; run `{INSTALL}`");
+    tool("node", INSTALL)
 }
 
 /// The number of a sign-up is in its address.
@@ -68,8 +63,8 @@ fn survives_kills(
     let log = folder.join("consumer.log");
     let created = nodes.run(&format!("credential create {group} --consume {group}=users"));
     let start = || {
-        let mut command = Command::new(interpreter);
-        command.arg(file).env("TIDINGS_CLIENT__SERVER", urls);
+        let mut command = interpreter();
+        command.arg(in_repository(file)).env("TIDINGS_CLIENT__SERVER", urls);
         command.env("TIDINGS_CLIENT__TOKEN", created["secret"].as_str().unwrap());
         Process::start(command, log.clone())
     };
@@ -93,34 +88,27 @@ fn node_with_sign_ups(n_events: u64) -> Node {
 
 fn survives_one_kill(example: Example) {
     let node = Node::started(tidings("serve"));
-    survives_kills(&node, &format!("http://127.0.0.1:{}", node.port), example, (1, 400));
+    survives_kills(&node, &node.url(), example, (1, 400));
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn the_python_example_survives_a_kill() {
-    if is_installed("python3") {
-        survives_one_kill(PYTHON);
-    }
+    survives_one_kill(PYTHON);
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn the_typescript_example_survives_a_kill() {
-    if can_run_typescript() {
-        survives_one_kill(TYPESCRIPT);
-    }
+    survives_one_kill(TYPESCRIPT);
 }
 
-mod release {
+mod slow {
     use super::*;
 
     #[test]
-    #[ignore = "acceptance"]
+    #[ignore = "slow"]
     fn both_examples_survive_ten_kills_on_three_nodes() {
-        if !is_installed("python3") || !can_run_typescript() {
-            return;
-        }
         for example in [PYTHON, TYPESCRIPT] {
             let cluster = Cluster::started(&[RELAXED]);
             survives_kills(&cluster, &cluster.at(&NODES).0.join(","), example, (10, 200));
@@ -129,7 +117,7 @@ mod release {
 
     /// The idle nodes must stay until the node with the lease has committed its outcome.
     #[test]
-    #[ignore = "acceptance"]
+    #[ignore = "slow"]
     fn a_stop_of_all_nodes_waits_for_a_slow_consumer() {
         let cluster = Cluster::started(&[RELAXED]);
         cluster.run("topic create users");
@@ -142,6 +130,32 @@ mod release {
         assert!(consumer.wait(secs(30)).success());
         cluster.run("up");
         assert_eq!(cluster.run("group show slow")["lag"], 0);
+    }
+
+    /// The first command outlives its lease. The second leaves a process behind that keeps standard error open
+    /// until the folder of the test is removed.
+    #[test]
+    #[ignore = "slow"]
+    fn a_command_ends_with_its_lease_and_is_not_held_up_by_its_children() {
+        let mut node = node_with_sign_ups(1);
+        let script = r#"linger() { for _ in $(seq 1200); do [ -e started ] || break; sleep 0.1; done; }
+            if [ -e started ]; then linger & exit 0; fi
+            trap 'echo >signalled; exit 1' TERM; echo >started; linger"#;
+        let mut consumer = consume(&node, "--lease 6s", script);
+        consumer.wait_until(secs(60), || node.folder.join("started").exists());
+        signal(node.process().pid(), Signal::KILL);
+        node.process().wait(secs(30));
+        node.start(tidings("serve"));
+        consumer.wait_until(secs(60), || node.folder.join("signalled").exists());
+        becomes(secs(30), json!(0), || node.json("/v1/groups/shell")["lag"].clone());
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn heartbeats_keep_the_lease_of_a_slow_command() {
+        let node = node_with_sign_ups(1);
+        assert!(consume(&node, "-n 1 --lease 9s", "sleep 10").wait(secs(60)).success());
+        node.wait_until_settled();
     }
 }
 
@@ -165,24 +179,6 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     let handled: Value = serde_json::from_str(&text_of(node.folder.join("handled"))).unwrap();
     assert_eq!([&handled["attempt"], &handled["data"]["email"]], [&json!(2), &json!("0")]);
     assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
-}
-
-/// The first command outlives its lease. The second leaves a process behind that keeps standard error open
-/// until the folder of the test is removed.
-#[test]
-#[ignore = "acceptance"]
-fn a_command_ends_with_its_lease_and_is_not_held_up_by_its_children() {
-    let mut node = node_with_sign_ups(1);
-    let script = r#"linger() { for _ in $(seq 1200); do [ -e started ] || break; sleep 0.1; done; }
-        if [ -e started ]; then linger & exit 0; fi
-        trap 'echo >signalled; exit 1' TERM; echo >started; linger"#;
-    let mut consumer = consume(&node, "--lease 6s", script);
-    consumer.wait_until(secs(60), || node.folder.join("started").exists());
-    signal(node.process().pid(), Signal::KILL);
-    node.process().wait(secs(30));
-    node.start(tidings("serve"));
-    consumer.wait_until(secs(60), || node.folder.join("signalled").exists());
-    becomes(secs(30), json!(0), || node.json("/v1/groups/shell")["lag"].clone());
 }
 
 /// The command is held while first the node and then the consumer get SIGTERM. Nothing may be repeated.
@@ -215,14 +211,6 @@ fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
 
 #[test]
 #[ignore = "acceptance"]
-fn heartbeats_keep_the_lease_of_a_slow_command() {
-    let node = node_with_sign_ups(1);
-    assert!(consume(&node, "-n 1 --lease 9s", "sleep 10").wait(secs(60)).success());
-    node.wait_until_settled();
-}
-
-#[test]
-#[ignore = "acceptance"]
 fn the_api_speaks_tls_to_clients_that_trust_its_certificate() {
     let mut node = Node::new();
     let [own, foreign] = ["own", "foreign"].map(|name| {
@@ -249,9 +237,10 @@ fn the_api_speaks_tls_to_clients_that_trust_its_certificate() {
 #[test]
 #[ignore = "acceptance"]
 fn the_openapi_document_is_valid() {
-    if is_installed("openapi-spec-validator") {
-        let node = Node::started(tidings("serve"));
-        let document = node.folder.write("openapi.json", node.text("/v1/openapi.json"));
-        Command::new("openapi-spec-validator").args(["--schema", "3.1"]).arg(document).text();
-    }
+    let node = Node::started(tidings("serve"));
+    let document = node.folder.write("openapi.json", node.text("/v1/openapi.json"));
+    tool("openapi-spec-validator", "pip install openapi-spec-validator")
+        .args(["--schema", "3.1"])
+        .arg(document)
+        .text();
 }

@@ -1,12 +1,8 @@
 //! The files for systemd, Compose and Kubernetes.
-//!
-//! The validators need no network: `apt-get install systemd`, and
-//! `pip install check-jsonschema kubernetes-validate`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
 use crate::harness::*;
 
@@ -15,7 +11,9 @@ const COMPOSE: &str = "cluster-config/compose.yaml";
 const COMPOSE_SERVICE: &str = "cluster-config/compose.welcome.yaml";
 
 fn kubernetes_files() -> Vec<PathBuf> {
-    let files = fs::read_dir("cluster-config/kubernetes").unwrap().map(|it| it.unwrap().path());
+    let files = fs::read_dir(in_repository("cluster-config/kubernetes"))
+        .unwrap()
+        .map(|it| it.unwrap().path());
     files.filter(|file| file.extension().is_some_and(|it| it == "yaml")).collect()
 }
 
@@ -27,13 +25,13 @@ fn command_of_unit() -> (&'static str, &'static str) {
 #[test]
 #[ignore = "acceptance"]
 fn the_unit_is_valid() {
-    if !is_installed("systemd-analyze") {
-        return;
-    }
     // The unit names an installed program, which this machine may not have.
     let (folder, program) = (Folder::new(), command_of_unit().0);
     let unit = folder.write("tidings.service", UNIT.replace(program, binary().to_str().unwrap()));
-    let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(unit).output();
+    let output = tool("systemd-analyze", "apt-get install systemd")
+        .args(["verify", "--man=no"])
+        .arg(unit)
+        .output();
     // Unknown settings are only warnings, and other units may have warnings too.
     let (is_valid, said) = output.map(|it| (it.status.success(), format!("{it:?}"))).unwrap();
     assert!(is_valid && !said.contains("tidings.service"), "{said}");
@@ -42,34 +40,35 @@ fn the_unit_is_valid() {
 #[test]
 #[ignore = "acceptance"]
 fn the_compose_files_are_valid() {
-    if is_installed("check-jsonschema") {
-        let arguments = ["--builtin-schema", "vendor.compose-spec", COMPOSE, COMPOSE_SERVICE];
-        Command::new("check-jsonschema").args(arguments).text();
-    }
+    let arguments = ["--builtin-schema", "vendor.compose-spec"];
+    tool("check-jsonschema", "pip install check-jsonschema")
+        .args(arguments)
+        .args([COMPOSE, COMPOSE_SERVICE].map(in_repository))
+        .text();
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn the_kubernetes_files_are_valid() {
-    if is_installed("kubernetes-validate") {
-        // The validator does not know the custom resources of KEDA.
-        let mut files = kubernetes_files();
-        files.retain(|file| !file.to_string_lossy().ends_with(".keda.yaml"));
-        Command::new("kubernetes-validate").args(["--strict", "--quiet"]).args(files).text();
-    }
+    // The validator does not know the custom resources of KEDA.
+    let mut files = kubernetes_files();
+    files.retain(|file| !file.to_string_lossy().ends_with(".keda.yaml"));
+    tool("kubernetes-validate", "pip install kubernetes-validate")
+        .args(["--strict", "--quiet"])
+        .args(files)
+        .text();
 }
 
 /// A node refuses variables that it does not know.
 #[test]
-#[ignore = "acceptance"]
 fn all_variables_in_the_files_exist() {
     fn variables(text: &str) -> BTreeSet<&str> {
         let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
         words.filter(|word| word.starts_with("TIDINGS_") && *word != "TIDINGS_CONFIG").collect()
     }
     let files = kubernetes_files().iter().map(text_of).collect::<String>()
-        + &text_of(COMPOSE)
-        + &text_of(COMPOSE_SERVICE)
+        + &text_of(in_repository(COMPOSE))
+        + &text_of(in_repository(COMPOSE_SERVICE))
         + UNIT;
     let reference = tidings("config reference --quiet").text();
     let (used, known) = (variables(&files), variables(&reference));
@@ -77,7 +76,6 @@ fn all_variables_in_the_files_exist() {
 }
 
 #[test]
-#[ignore = "acceptance"]
 fn the_unit_runs_a_node_and_does_not_restart_one_with_wrong_settings() {
     let mut node = Node::new();
     let with_settings = |folder: &Folder, settings| {

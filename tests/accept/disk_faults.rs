@@ -40,10 +40,9 @@ fn assert_refusals_are_typed(requests: &[Request]) {
 /// more. If the fault lasts, the next start must fail as well.
 fn assert_node_exits(fault: &str, is_lasting: bool) {
     /// The failing call is delayed, so that the responses for earlier events arrive before it ends.
-    const DELAY: Duration = millis(400);
-    /// The longest way of a response from the node to this process, on a busy machine.
-    const ON_ITS_WAY: Duration = millis(250);
-    let Some(strace) = Strace::new() else { return };
+    /// So a later acknowledgement can only come from a node that has ignored the failure.
+    const DELAY: Duration = secs(2);
+    let strace = Strace::new();
     let mut node = Node::new();
     let when = if is_lasting { "300+" } else { "300" };
     let delayed = format!("{fault}:delay_enter={}:when={when}", DELAY.as_micros());
@@ -51,7 +50,6 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
     let load = SignUps::start(&node, RATE);
     assert!(!node.process().wait(secs(30)).success());
     let ended = SystemTime::now();
-    sleep(ON_ITS_WAY);
     let requests = load.stop();
 
     let began = strace.first_fault();
@@ -59,7 +57,7 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
     assert!(ended < failed + secs(1), "it ended after {:?}", ended.duration_since(failed));
     let acknowledged = || requests.iter().filter(|request| request.is_acknowledged());
     for request in acknowledged() {
-        let is_from_before = request.sent <= began && request.answered <= began + ON_ITS_WAY;
+        let is_from_before = request.sent <= began && request.answered < failed;
         assert!(is_from_before, "{request:?}, although the failed call began at {began:?}");
     }
     // The fault struck in the middle of the load.
@@ -75,7 +73,7 @@ fn assert_node_exits(fault: &str, is_lasting: bool) {
 /// Calls on one file or on all files are slow or interrupted. The node keeps acknowledging, and its
 /// probes and reads do not wait for the disk.
 fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
-    let Some(strace) = Strace::new() else { return };
+    let strace = Strace::new();
     let mut node = Node::new();
     node.start(strace.around(&demo(), fault, file.map(|file| node.data.join(file)).as_deref()));
     let load = SignUps::start(&node, RATE);
@@ -100,14 +98,13 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
 #[test]
 #[ignore = "acceptance"]
 fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
-    let (disk, mut node) = (SmallDisk::mount(), Node::new());
+    let (disk, mut node) = (SmallDisk::can_mount().then(SmallDisk::mount), Node::new());
     let strace;
     if let Some(disk) = &disk {
         node.data = disk.join("data");
         node.start(demo());
     } else {
         strace = Strace::new();
-        let Some(strace) = &strace else { return };
         // Each attempt fails at its first call, once a second. That lasts long enough for
         // publishes, which wait up to 5 s, to be refused, and for stored events to be settled.
         let prepared = node.data.join("log/0000000000000002.seg.tmp");
@@ -138,102 +135,6 @@ fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
     assert_nothing_is_lost(node, &requests);
 }
 
-#[test]
-#[ignore = "acceptance"]
-fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {
-    let Some(second) = SmallDisk::mount() else { return };
-    let third = SmallDisk::mount().unwrap();
-    let cluster = Cluster::started(&[RELAXED]);
-    cluster.run("down");
-    for (node, disk) in [("n2", &second), ("n3", &third)] {
-        Command::new("mv").arg(cluster.file(node, "data")).arg(disk.join("data")).text();
-        symlink(disk.join("data"), cluster.file(node, "data")).unwrap();
-    }
-    cluster.run("up");
-
-    third.fill(0);
-    cluster.publish_megabytes(30).unwrap();
-    let is_paused = |node: &&serde_json::Value| node["disk_space"].to_string().contains("_paused");
-    assert_eq!(cluster.members().iter().filter(is_paused).count(), 1);
-    assert!(cluster.try_run("node safe-to-stop n1").is_err());
-
-    // The full node cannot know the latest credentials, and must send their clients to another node.
-    let secret = cluster.at(&["n1"]).run("credential create shop --publish t")["secret"].take();
-    let mut publish = cluster.at(&["n3"]).command("publish t 1 --type a.v1");
-    assert_contains(
-        &publish.env("TIDINGS_CLIENT__TOKEN", secret.as_str().unwrap()).try_text().unwrap_err(),
-        "T0305",
-    );
-
-    second.fill(0);
-    wait_until(secs(30), || cluster.publish(0).is_err_and(|error| error.contains(DISK_IS_FULL)));
-    assert_contains(&cluster.publish_megabytes(30).unwrap_err(), DISK_IS_FULL);
-
-    second.free();
-    third.free();
-    eventually(secs(30), || cluster.publish(0));
-    assert_eq!(cluster.n_running(), 3);
-}
-
-/// The new node is killed three times while it receives a snapshot. Then it is killed at its first
-/// rename of a file, after a restart at the second, and so on. The other nodes purge their logs
-/// meanwhile.
-#[test]
-#[ignore = "acceptance"]
-fn a_new_node_that_crashes_while_it_joins_gets_all_retained_events() {
-    if cfg!(debug_assertions) && !is_full_size() {
-        return skip("it needs a release build, because logs are purged only after 512 MiB");
-    }
-    let Some(strace) = Strace::new() else { return };
-    let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__BYTES", "512MiB")]);
-    cluster.publish_megabytes(700).unwrap();
-    // Otherwise the new node would get the whole log, and no snapshot.
-    let has_purged = |node: &&str| !cluster.file(node, "data").join(FIRST_SEGMENT).exists();
-    wait_until(secs(30), || NODES.iter().all(has_purged));
-    let new = cluster.add_node();
-    let start = |fault: &str| {
-        let command = strace.around(&cluster.serve(&new), fault, None);
-        Process::start(command, cluster.folder.join("new.log"))
-    };
-
-    for _ in 0..3 {
-        // The last crash may have left a file.
-        let began = SystemTime::now();
-        let is_new = |file: &fs::DirEntry| {
-            began < file.metadata().and_then(|it| it.modified()).unwrap_or(began)
-        };
-        let has_half_a_snapshot = || {
-            let files = fs::read_dir(cluster.file(&new, "data/ckpt/0")).into_iter().flatten();
-            files
-                .flatten()
-                .filter(is_new)
-                .any(|it| it.path().to_string_lossy().ends_with(".snap.tmp"))
-        };
-        // Its syncs are slow, so that the unfinished file can be seen.
-        start("fsync,fdatasync:delay_enter=100000").wait_until(secs(30), has_half_a_snapshot);
-    }
-    let crashes_at_rename = |n: &u32| {
-        thread::scope(|scope| {
-            scope.spawn(|| cluster.publish_megabytes(40).unwrap());
-            let (mut node, began) =
-                (start(&format!("rename:signal=KILL:when={n}")), Instant::now());
-            wait_until(secs(20), || node.ended().is_some() || secs(10) < began.elapsed());
-            node.terminate().signal() == Some(9)
-        })
-    };
-    assert_ne!((1..=8).filter(crashes_at_rename).count(), 0);
-
-    cluster.run(&format!("revive {new}"));
-    cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
-    let retained = |node: &str| -> Vec<_> {
-        let events = cluster.at(&[node]).events("t").into_iter();
-        events.map(|event| (event["offset"].clone(), event["id"].clone())).collect()
-    };
-    let expected = retained("n1");
-    assert!(!expected.is_empty());
-    assert_eq!(retained(&new), expected);
-}
-
 mod alone {
     use super::*;
 
@@ -245,32 +146,8 @@ mod alone {
 
     #[test]
     #[ignore = "acceptance"]
-    fn syncs_that_fail_for_ever_end_the_node_and_its_next_start() {
-        assert_node_exits("fdatasync:error=EIO", true);
-    }
-
-    #[test]
-    #[ignore = "acceptance"]
     fn a_failed_write_ends_the_node() {
         assert_node_exits("pwritev:error=EIO", false);
-    }
-
-    #[test]
-    #[ignore = "acceptance"]
-    fn a_write_that_takes_nothing_ends_the_node() {
-        assert_node_exits("pwritev:retval=0", false);
-    }
-
-    #[test]
-    #[ignore = "acceptance"]
-    fn a_disk_that_turns_read_only_ends_the_node_and_its_next_start() {
-        assert_node_exits("pwritev,fdatasync:error=EROFS", true);
-    }
-
-    #[test]
-    #[ignore = "acceptance"]
-    fn the_node_goes_on_when_writes_are_interrupted() {
-        assert_node_goes_on("pwritev:error=EINTR:when=100+7", Some(FIRST_SEGMENT), secs(3));
     }
 
     #[test]
@@ -278,27 +155,163 @@ mod alone {
     fn the_node_goes_on_when_every_sync_takes_200_ms_more() {
         assert_node_goes_on("fdatasync:delay_exit=200000:when=100+", None, secs(5));
     }
+}
+
+mod slow {
+    use super::*;
 
     #[test]
-    #[ignore = "acceptance"]
-    fn the_node_goes_on_when_a_sync_stalls_for_5_s() {
-        assert_node_goes_on("fdatasync:delay_enter=5000000:when=300", Some(FIRST_SEGMENT), secs(9));
+    #[ignore = "slow"]
+    fn three_nodes_store_events_with_one_full_disk_and_refuse_them_with_two() {
+        let second = SmallDisk::mount();
+        let third = SmallDisk::mount();
+        let cluster = Cluster::started(&[RELAXED]);
+        cluster.run("down");
+        for (node, disk) in [("n2", &second), ("n3", &third)] {
+            Command::new("mv").arg(cluster.file(node, "data")).arg(disk.join("data")).text();
+            symlink(disk.join("data"), cluster.file(node, "data")).unwrap();
+        }
+        cluster.run("up");
+
+        third.fill(0);
+        cluster.publish_megabytes(30).unwrap();
+        let is_paused =
+            |node: &&serde_json::Value| node["disk_space"].to_string().contains("_paused");
+        assert_eq!(cluster.members().iter().filter(is_paused).count(), 1);
+        assert!(cluster.try_run("node safe-to-stop n1").is_err());
+
+        // The full node cannot know the latest credentials, and must send their clients to another node.
+        let secret = cluster.at(&["n1"]).run("credential create shop --publish t")["secret"].take();
+        let mut publish = cluster.at(&["n3"]).command("publish t 1 --type a.v1");
+        assert_contains(
+            &publish.env("TIDINGS_CLIENT__TOKEN", secret.as_str().unwrap()).try_text().unwrap_err(),
+            "T0305",
+        );
+
+        second.fill(0);
+        wait_until(secs(30), || {
+            cluster.publish(0).is_err_and(|error| error.contains(DISK_IS_FULL))
+        });
+        assert_contains(&cluster.publish_megabytes(30).unwrap_err(), DISK_IS_FULL);
+
+        second.free();
+        third.free();
+        eventually(secs(30), || cluster.publish(0));
+        assert_eq!(cluster.n_running(), 3);
     }
 
-    /// One sync of the leader takes 10 s. The other nodes have the entries that it could not write.
-    #[test]
-    #[ignore = "acceptance"]
-    fn another_node_leads_when_the_disk_of_the_leader_stalls() {
-        let Some(strace) = Strace::new() else { return };
-        let cluster = Cluster::started(&[RELAXED]);
-        let old = cluster.leader();
-        let _tracer = strace.attach(cluster.pid(&old), "fdatasync:delay_enter=10000000:when=1");
-        for n in 0..20 {
-            let began = Instant::now();
-            cluster.publish(n).unwrap();
-            assert!(began.elapsed() < secs(5), "event {n} took {:?}", began.elapsed());
+    mod alone {
+        use super::*;
+
+        #[test]
+        #[ignore = "slow"]
+        fn syncs_that_fail_for_ever_end_the_node_and_its_next_start() {
+            assert_node_exits("fdatasync:error=EIO", true);
         }
-        // Two followers are a majority, so all events can be acknowledged before the leader hands over.
-        wait_until(secs(30), || cluster.leader() != old);
+
+        #[test]
+        #[ignore = "slow"]
+        fn a_write_that_takes_nothing_ends_the_node() {
+            assert_node_exits("pwritev:retval=0", false);
+        }
+
+        #[test]
+        #[ignore = "slow"]
+        fn a_disk_that_turns_read_only_ends_the_node_and_its_next_start() {
+            assert_node_exits("pwritev,fdatasync:error=EROFS", true);
+        }
+
+        #[test]
+        #[ignore = "slow"]
+        fn the_node_goes_on_when_writes_are_interrupted() {
+            assert_node_goes_on("pwritev:error=EINTR:when=100+7", Some(FIRST_SEGMENT), secs(3));
+        }
+
+        #[test]
+        #[ignore = "slow"]
+        fn the_node_goes_on_when_a_sync_stalls_for_5_s() {
+            assert_node_goes_on(
+                "fdatasync:delay_enter=5000000:when=300",
+                Some(FIRST_SEGMENT),
+                secs(9),
+            );
+        }
+
+        /// One sync of the leader takes 10 s. The other nodes have the entries that it could not write.
+        #[test]
+        #[ignore = "slow"]
+        fn another_node_leads_when_the_disk_of_the_leader_stalls() {
+            let strace = Strace::new();
+            let cluster = Cluster::started(&[RELAXED]);
+            let old = cluster.leader();
+            let _tracer = strace.attach(cluster.pid(&old), "fdatasync:delay_enter=10000000:when=1");
+            for n in 0..20 {
+                let began = Instant::now();
+                cluster.publish(n).unwrap();
+                assert!(began.elapsed() < secs(5), "event {n} took {:?}", began.elapsed());
+            }
+            // Two followers are a majority, so all events can be acknowledged before the leader hands over.
+            wait_until(secs(30), || cluster.leader() != old);
+        }
+    }
+}
+
+mod release {
+    use super::*;
+
+    /// The new node is killed three times while it receives a snapshot. Then it is killed at its first
+    /// rename of a file, after a restart at the second, and so on. The other nodes purge their logs
+    /// meanwhile, which they do only after 512 MiB.
+    #[test]
+    #[ignore = "release"]
+    fn a_new_node_that_crashes_while_it_joins_gets_all_retained_events() {
+        let strace = Strace::new();
+        let cluster = Cluster::started(&[RELAXED, ("TIDINGS_RETENTION__BYTES", "512MiB")]);
+        cluster.publish_megabytes(700).unwrap();
+        // Otherwise the new node would get the whole log, and no snapshot.
+        let has_purged = |node: &&str| !cluster.file(node, "data").join(FIRST_SEGMENT).exists();
+        wait_until(secs(30), || NODES.iter().all(has_purged));
+        let new = cluster.add_node();
+        let start = |fault: &str| {
+            let command = strace.around(&cluster.serve(&new), fault, None);
+            Process::start(command, cluster.folder.join("new.log"))
+        };
+
+        for _ in 0..3 {
+            // The last crash may have left a file.
+            let began = SystemTime::now();
+            let is_new = |file: &fs::DirEntry| {
+                began < file.metadata().and_then(|it| it.modified()).unwrap_or(began)
+            };
+            let has_half_a_snapshot = || {
+                let files = fs::read_dir(cluster.file(&new, "data/ckpt/0")).into_iter().flatten();
+                files
+                    .flatten()
+                    .filter(is_new)
+                    .any(|it| it.path().to_string_lossy().ends_with(".snap.tmp"))
+            };
+            // Its syncs are slow, so that the unfinished file can be seen.
+            start("fsync,fdatasync:delay_enter=100000").wait_until(secs(30), has_half_a_snapshot);
+        }
+        let crashes_at_rename = |n: &u32| {
+            thread::scope(|scope| {
+                scope.spawn(|| cluster.publish_megabytes(40).unwrap());
+                let (mut node, began) =
+                    (start(&format!("rename:signal=KILL:when={n}")), Instant::now());
+                wait_until(secs(20), || node.ended().is_some() || secs(10) < began.elapsed());
+                node.terminate().signal() == Some(9)
+            })
+        };
+        assert_ne!((1..=8).filter(crashes_at_rename).count(), 0);
+
+        cluster.run(&format!("revive {new}"));
+        cluster.at(&NODES).run(&format!("node replace n3 --with {new} --timeout 60s"));
+        let retained = |node: &str| -> Vec<_> {
+            let events = cluster.at(&[node]).events("t").into_iter();
+            events.map(|event| (event["offset"].clone(), event["id"].clone())).collect()
+        };
+        let expected = retained("n1");
+        assert!(!expected.is_empty());
+        assert_eq!(retained(&new), expected);
     }
 }

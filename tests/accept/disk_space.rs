@@ -16,13 +16,13 @@ struct SmallNode {
 
 impl SmallNode {
     fn of_each_size() -> impl Iterator<Item = Self> {
-        sized(&[150][..], &[150, 230, 400, 1_000]).iter().filter_map(|&size_mib| {
-            let (disk, mut node) = (SmallDisk::with_mib(size_mib)?, Node::new());
+        sized(&[150][..], &[150, 230, 400, 1_000]).iter().map(|&size_mib| {
+            let (disk, mut node) = (SmallDisk::with_mib(size_mib), Node::new());
             node.data = disk.join("data");
             node.start(test_node("hoard", node.folder.path()));
             node.run("topic create t");
             node.run("credential create hog --publish t");
-            Some(Self { node, disk, size_mib })
+            Self { node, disk, size_mib }
         })
     }
 
@@ -77,70 +77,6 @@ fn load(number: u64, text_bytes: usize) -> Value {
 
 #[test]
 #[ignore = "acceptance"]
-fn state_stops_at_its_share_and_can_be_deleted() {
-    for has_backlog in sized(&[true][..], &[true, false]) {
-        for small in SmallNode::of_each_size() {
-            let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
-            small.grow("the state of the group hoard", |step| {
-                if small.node.json("/v1/groups/hoard")["lag"] == 0 {
-                    small
-                        .node
-                        .post_events("loads", (0..n_events).map(|n| load(step * n_events + n, 0)))
-                        .unwrap();
-                }
-            });
-            assert_eq!(small.node.run("group show hoard")["dead_letters"], 0);
-            small.assert_way_out(
-                "`tidings group rm hoard --delete-state --dry-run`",
-                "group rm hoard --delete-state",
-            );
-        }
-    }
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn events_and_scheduled_events_stop_at_their_share_and_can_be_deleted() {
-    for (holder, time, command) in [
-        ("the scheduled events of the topic t", r#""deliver_at":"7d","#, "topic rm t"),
-        ("the events of the topic t", "", "topic set t --bytes 1MiB"),
-    ] {
-        let event = format!(r#"{{"type":"a.v1",{time}"data":"{}"}}"#, "a".repeat(1_000_000));
-        for small in SmallNode::of_each_size() {
-            small.grow(holder, |_| drop(small.node.post_events("t", [&event])));
-            let refused =
-                eventually(secs(60), || small.node.publish_all("t", [&event]).err().ok_or(()));
-            assert_contains(&refused, "T0135");
-            // The handler has a single attempt, and must not use it. A purge may still free some space.
-            eventually(secs(60), || {
-                drop(small.node.post_events("t", [&event]));
-                small.node.post_events("loads", [load(0, 0)]).unwrap();
-                let group = small.node.json("/v1/groups/hoard");
-                assert_eq!(group["dead_letters"], 0);
-                group["last_error"]
-                    .to_string()
-                    .contains("its share of the disk")
-                    .then_some(())
-                    .ok_or(group)
-            });
-            small.assert_way_out(holder, command);
-        }
-    }
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn dead_letters_stop_at_their_share_and_can_be_deleted() {
-    for small in SmallNode::of_each_size() {
-        small.node.run("topic set loads --bytes 1MiB");
-        let holder = "the dead letters of the group hoard";
-        small.grow(holder, |step| drop(small.node.post_events("loads", [load(step, 900_000)])));
-        small.assert_way_out(holder, "dead discard hoard --all");
-    }
-}
-
-#[test]
-#[ignore = "acceptance"]
 fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     let mut node = Node::new();
     node.start(test_node("hoard", node.folder.path()));
@@ -166,4 +102,75 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
         (number(&group()["keyed_state"]["keys"]), number(&group()["dead_letters"])),
         (19, 0)
     );
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn state_stops_at_its_share_and_can_be_deleted() {
+        for has_backlog in sized(&[true][..], &[true, false]) {
+            for small in SmallNode::of_each_size() {
+                let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
+                small.grow("the state of the group hoard", |step| {
+                    if small.node.json("/v1/groups/hoard")["lag"] == 0 {
+                        small
+                            .node
+                            .post_events(
+                                "loads",
+                                (0..n_events).map(|n| load(step * n_events + n, 0)),
+                            )
+                            .unwrap();
+                    }
+                });
+                assert_eq!(small.node.run("group show hoard")["dead_letters"], 0);
+                small.assert_way_out(
+                    "`tidings group rm hoard --delete-state --dry-run`",
+                    "group rm hoard --delete-state",
+                );
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn events_and_scheduled_events_stop_at_their_share_and_can_be_deleted() {
+        for (holder, time, command) in [
+            ("the scheduled events of the topic t", r#""deliver_at":"7d","#, "topic rm t"),
+            ("the events of the topic t", "", "topic set t --bytes 1MiB"),
+        ] {
+            let event = format!(r#"{{"type":"a.v1",{time}"data":"{}"}}"#, "a".repeat(1_000_000));
+            for small in SmallNode::of_each_size() {
+                small.grow(holder, |_| drop(small.node.post_events("t", [&event])));
+                let refused =
+                    eventually(secs(60), || small.node.publish_all("t", [&event]).err().ok_or(()));
+                assert_contains(&refused, "T0135");
+                // The handler has a single attempt, and must not use it. A purge may still free some space.
+                eventually(secs(60), || {
+                    drop(small.node.post_events("t", [&event]));
+                    small.node.post_events("loads", [load(0, 0)]).unwrap();
+                    let group = small.node.json("/v1/groups/hoard");
+                    assert_eq!(group["dead_letters"], 0);
+                    group["last_error"]
+                        .to_string()
+                        .contains("its share of the disk")
+                        .then_some(())
+                        .ok_or(group)
+                });
+                small.assert_way_out(holder, command);
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn dead_letters_stop_at_their_share_and_can_be_deleted() {
+        for small in SmallNode::of_each_size() {
+            small.node.run("topic set loads --bytes 1MiB");
+            let holder = "the dead letters of the group hoard";
+            small.grow(holder, |step| drop(small.node.post_events("loads", [load(step, 900_000)])));
+            small.assert_way_out(holder, "dead discard hoard --all");
+        }
+    }
 }

@@ -19,20 +19,6 @@ struct Answer {
     is_duplicate: bool,
 }
 
-#[test]
-#[ignore = "acceptance"]
-fn repeated_ids_are_stored_once() {
-    let cluster = Cluster::started(&[RELAXED]);
-    assert_stored_once_while_leaders_are_killed(&cluster, 1_000);
-
-    // All nodes forget whatever they have only in memory.
-    cluster.run("down");
-    cluster.run("up");
-    let again = eventually(secs(30), || cluster.try_run("publish t 0 --type a.v1 --id e0"));
-    assert_eq!(again["duplicate"], true);
-    assert_eq!(cluster.events("t")[number(&again["offset"]) as usize]["id"], "e0");
-}
-
 /// Publishes `n_ids` events, a multiple of 25, to the topic `t`. Each must be stored once, at the
 /// offset that all its answers name.
 pub(crate) fn assert_stored_once_while_leaders_are_killed(cluster: &Cluster, n_ids: u64) {
@@ -111,4 +97,22 @@ fn publish(
         answers.push(Answer { id, offset, is_duplicate: result["duplicate"] == true });
     }
     port
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn repeated_ids_are_stored_once() {
+        let cluster = Cluster::started(&[RELAXED]);
+        assert_stored_once_while_leaders_are_killed(&cluster, 1_000);
+
+        // All nodes forget whatever they have only in memory.
+        cluster.run("down");
+        cluster.run("up");
+        let again = eventually(secs(30), || cluster.try_run("publish t 0 --type a.v1 --id e0"));
+        assert_eq!(again["duplicate"], true);
+        assert_eq!(cluster.events("t")[number(&again["offset"]) as usize]["id"], "e0");
+    }
 }

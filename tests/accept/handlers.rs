@@ -1,6 +1,6 @@
 //! Events and handlers that misbehave while nobody watches: all other events must go on.
 //!
-//! The services are in `test_node.rs`.
+//! The services are in `test_node/main.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -67,7 +67,8 @@ fn sorted<T: Ord>(mut values: Vec<T>) -> Vec<T> {
 fn events_that_panic_become_dead_letters_and_are_redriven_after_the_fix() {
     const N_KEYS: u64 = 50;
     let (numbers, is_poison) = (0..sized(2_000, 10_000), |n: &u64| n % 1_000 == 500);
-    let mut node = node_with("drinkers");
+    let mut node = Node::new();
+    node.start(relaxed(services(&node, "drinkers")));
     let dose = |n| {
         let key = format!("key-{}", n % N_KEYS);
         let data = json!({ "key": key, "number": n, "is_poison": is_poison(&n) });
@@ -88,42 +89,10 @@ fn events_that_panic_become_dead_letters_and_are_redriven_after_the_fix() {
     }
 
     node.stop();
-    node.start(services(&node, "fixed-drinkers"));
+    node.start(relaxed(services(&node, "fixed-drinkers")));
     node.run("dead redrive drinkers --all");
     node.wait_until_settled();
     assert_eq!(sorted(journal(&node.folder, "handled")), numbers.collect::<Vec<_>>());
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn scheduled_events_come_and_are_never_early_although_the_node_is_killed() {
-    const N_EVENTS: usize = 10_000;
-    let mut node = node_with("reminders");
-    let (mut rng, began) = (SplitMix::new(7), Instant::now());
-    let reminder = |number| {
-        let delay = format!("{}ms", rng.below(60_000));
-        json!({ "type": "reminder.due.v1", "deliver_at": delay, "data": { "number": number } })
-    };
-    publish(&node, "reminders", (0..N_EVENTS).map(reminder));
-    for kill_at in sorted((0..5).map(|_| secs(1 + rng.below(58))).collect()) {
-        sleep(kill_at.saturating_sub(began.elapsed()));
-        node.kill();
-        node.start(services(&node, "reminders"));
-    }
-    sleep(secs(59).saturating_sub(began.elapsed()));
-
-    // In reverse, so that the first line of each event stays.
-    let lateness_ms = || -> BTreeMap<u64, i64> {
-        let journal = text_of(node.folder.join("handled"));
-        let lines = journal.lines().rev().map(|line| line.split_once(' ').unwrap());
-        lines.map(|(number, late)| (number.parse().unwrap(), late.parse().unwrap())).collect()
-    };
-    becomes(secs(31), N_EVENTS, || lateness_ms().len());
-    node.wait_until_settled();
-    let late_ms = sorted(lateness_ms().into_values().collect());
-    let [least, median, p99, most] = [0, 50, 99, 100].map(|it| late_ms[(N_EVENTS - 1) * it / 100]);
-    println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
-    assert!(0 <= least);
 }
 
 /// The space that the files of a folder take. The node can delete a file at any time.
@@ -233,20 +202,6 @@ mod alone {
         assert!(starts.chunk_by(u64::eq).all(|of_order| of_order.len() <= 3), "{starts:?}");
     }
 
-    /// Two poison events can start on two nodes at once. Nothing may be lost then.
-    #[test]
-    #[ignore = "acceptance"]
-    fn one_poison_event_never_has_two_nodes_down() {
-        let (cluster, deadline) = (Cluster::new(&[RELAXED]), Instant::now() + secs(150));
-        let node = test_node("payment", cluster.folder.path());
-        let mut up = cluster.command("up -n 3 --port 0 --");
-        up.env("TIDINGS_NODE__DRAIN_TIMEOUT", format!("{DRAIN_TIMEOUT:?}"));
-        up.arg(node.get_program()).args(node.get_args()).text();
-        let n_running_min = settle_on_three_nodes(&cluster, 0..1_000, deadline);
-        settle_on_three_nodes(&cluster, 1_000..3_000, deadline);
-        assert_eq!(n_running_min, 2);
-    }
-
     #[test]
     #[ignore = "acceptance"]
     fn events_of_an_unknown_version_do_not_delay_the_events_behind_them() {
@@ -264,58 +219,115 @@ mod alone {
         let group = node.json("/v1/groups/payment");
         assert!(group["dead_letters"] == 1_000 && group["state"] == "running", "{group}");
     }
+}
+
+mod slow {
+    use super::*;
 
     #[test]
-    #[ignore = "acceptance"]
-    fn endless_loops_make_the_node_unready_and_do_not_keep_it_from_stopping() {
-        let mut node = node_with("payment");
-        node.post_events("orders", [order(1, "loop"), order(2, "loop")]).unwrap();
-        let began = Instant::now();
-        let unready = eventually(secs(10), || {
-            Some(node.get("/readyz").unwrap()).filter(|it| it.status == 503).ok_or("it is ready")
-        });
-        assert!(began.elapsed() < secs(10));
-        let detail = String::from_utf8_lossy(&unready.body);
-        assert_contains(&detail, "blocked for 5 s by payment worker");
-        let began = Instant::now();
-        node.stop();
-        assert!(began.elapsed() < DRAIN_TIMEOUT + secs(2), "{:?}", began.elapsed());
+    #[ignore = "slow"]
+    fn scheduled_events_come_and_are_never_early_although_the_node_is_killed() {
+        const N_EVENTS: usize = 10_000;
+        let mut node = node_with("reminders");
+        let (mut rng, began) = (SplitMix::new(7), Instant::now());
+        let reminder = |number| {
+            let delay = format!("{}ms", rng.below(60_000));
+            json!({ "type": "reminder.due.v1", "deliver_at": delay, "data": { "number": number } })
+        };
+        publish(&node, "reminders", (0..N_EVENTS).map(reminder));
+        for kill_at in sorted((0..5).map(|_| secs(1 + rng.below(58))).collect()) {
+            sleep(kill_at.saturating_sub(began.elapsed()));
+            node.kill();
+            node.start(services(&node, "reminders"));
+        }
+        sleep(secs(59).saturating_sub(began.elapsed()));
+
+        // In reverse, so that the first line of each event stays.
+        let lateness_ms = || -> BTreeMap<u64, i64> {
+            let journal = text_of(node.folder.join("handled"));
+            let lines = journal.lines().rev().map(|line| line.split_once(' ').unwrap());
+            lines.map(|(number, late)| (number.parse().unwrap(), late.parse().unwrap())).collect()
+        };
+        becomes(secs(31), N_EVENTS, || lateness_ms().len());
+        node.wait_until_settled();
+        let late_ms = sorted(lateness_ms().into_values().collect());
+        let [least, median, p99, most] =
+            [0, 50, 99, 100].map(|it| late_ms[(N_EVENTS - 1) * it / 100]);
+        println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
+        assert!(0 <= least);
     }
 
-    #[test]
-    #[ignore = "acceptance"]
-    fn retention_waits_for_a_slow_group_but_not_for_a_group_that_no_node_runs() {
-        // The current segment, and two prepared segments.
-        const NEWEST_SEGMENTS_BYTES: u64 = 3 * (128 << 20);
-        let (published_bytes, limit_bytes) =
-            sized((1_u64 << 30, 256_u64 << 20), (6 << 30, 1 << 30));
-        let mut node = Node::new();
-        let [first, second] = ["archive-and-former", "archive"].map(|name| {
-            let mut command = services(&node, name);
-            command.arg(limit_bytes.to_string()).env("TIDINGS_RETENTION__IDLE_GROUP", "2s");
-            command
-        });
-        node.start(first);
-        node.stop();
-        node.start(second);
+    mod alone {
+        use super::*;
 
-        let (image, n_requests) = ("x".repeat(16 << 10), published_bytes / (60 * (16 << 10)));
-        let scan = |number| {
-            let data = format!(r#"{{"number":{number},"image":"{image}"}}"#);
-            format!(r#"{{"type":"scan.stored.v1","key":"{number}","data":{data}}}"#)
-        };
-        for first in (0..n_requests).map(|request| request * 60) {
-            node.post_events("scans", (first..first + 60).map(scan)).unwrap();
+        /// Two poison events can start on two nodes at once. Nothing may be lost then.
+        #[test]
+        #[ignore = "slow"]
+        fn one_poison_event_never_has_two_nodes_down() {
+            let (cluster, deadline) = (Cluster::new(&[RELAXED]), Instant::now() + secs(150));
+            let node = test_node("payment", cluster.folder.path());
+            let mut up = cluster.up("-n 3 --");
+            up.env("TIDINGS_NODE__DRAIN_TIMEOUT", format!("{DRAIN_TIMEOUT:?}"));
+            through(up, &node).text();
+            let n_running_min = settle_on_three_nodes(&cluster, 0..1_000, deadline);
+            settle_on_three_nodes(&cluster, 1_000..3_000, deadline);
+            assert_eq!(n_running_min, 2);
         }
-        println!("{} MiB on disk while the group is behind", disk_bytes(&node.data) >> 20);
-        let is_small = || disk_bytes(&node.data) <= limit_bytes * 3 / 2 + NEWEST_SEGMENTS_BYTES;
-        wait_until(secs(300), || {
-            is_small() && handled(&node.folder).len() as u64 == n_requests * 60
-        });
 
-        let metrics = node.text("/metrics");
-        let lost = metrics.lines().filter(|line| line.starts_with("tidings_lost_events_total"));
-        let lost: Vec<_> = lost.filter(|line| !line.ends_with(" 0")).collect();
-        assert!(matches!(*lost, [line] if line.contains("former")), "{lost:?}");
+        #[test]
+        #[ignore = "slow"]
+        fn endless_loops_make_the_node_unready_and_do_not_keep_it_from_stopping() {
+            let mut node = node_with("payment");
+            node.post_events("orders", [order(1, "loop"), order(2, "loop")]).unwrap();
+            let began = Instant::now();
+            let unready = eventually(secs(10), || {
+                Some(node.get("/readyz").unwrap())
+                    .filter(|it| it.status == 503)
+                    .ok_or("it is ready")
+            });
+            assert!(began.elapsed() < secs(10));
+            let detail = String::from_utf8_lossy(&unready.body);
+            assert_contains(&detail, "blocked for 5 s by payment worker");
+            let began = Instant::now();
+            node.stop();
+            assert!(began.elapsed() < DRAIN_TIMEOUT + secs(2), "{:?}", began.elapsed());
+        }
+
+        #[test]
+        #[ignore = "slow"]
+        fn retention_waits_for_a_slow_group_but_not_for_a_group_that_no_node_runs() {
+            // The current segment, and two prepared segments.
+            const NEWEST_SEGMENTS_BYTES: u64 = 3 * (128 << 20);
+            let (published_bytes, limit_bytes) =
+                sized((1_u64 << 30, 256_u64 << 20), (6 << 30, 1 << 30));
+            let mut node = Node::new();
+            let [first, second] = ["archive-and-former", "archive"].map(|name| {
+                let mut command = services(&node, name);
+                command.arg(limit_bytes.to_string()).env("TIDINGS_RETENTION__IDLE_GROUP", "2s");
+                command
+            });
+            node.start(first);
+            node.stop();
+            node.start(second);
+
+            let (image, n_requests) = ("x".repeat(16 << 10), published_bytes / (60 * (16 << 10)));
+            let scan = |number| {
+                let data = format!(r#"{{"number":{number},"image":"{image}"}}"#);
+                format!(r#"{{"type":"scan.stored.v1","key":"{number}","data":{data}}}"#)
+            };
+            for first in (0..n_requests).map(|request| request * 60) {
+                node.post_events("scans", (first..first + 60).map(scan)).unwrap();
+            }
+            println!("{} MiB on disk while the group is behind", disk_bytes(&node.data) >> 20);
+            let is_small = || disk_bytes(&node.data) <= limit_bytes * 3 / 2 + NEWEST_SEGMENTS_BYTES;
+            wait_until(secs(300), || {
+                is_small() && handled(&node.folder).len() as u64 == n_requests * 60
+            });
+
+            let metrics = node.text("/metrics");
+            let lost = metrics.lines().filter(|line| line.starts_with("tidings_lost_events_total"));
+            let lost: Vec<_> = lost.filter(|line| !line.ends_with(" 0")).collect();
+            assert!(matches!(*lost, [line] if line.contains("former")), "{lost:?}");
+        }
     }
 }

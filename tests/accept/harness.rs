@@ -1,25 +1,32 @@
 //! The fixtures of the acceptance tests. Each one cleans up when it is dropped, also after a panic.
 
+mod browser;
 mod cli;
 mod cluster;
 mod collector;
 mod disk;
 mod node;
+mod ports;
 mod process;
+mod programs;
 mod sign_ups;
 mod wait;
 
 use std::env::var_os;
-use std::io::{Write, stdout};
-use std::path::Path;
-use std::{fs, thread};
+use std::fs;
+use std::path::{Path, PathBuf};
 
-pub(crate) use cli::{Cli, Run, Servers, binary, number, program_beside_binary, tidings};
-pub(crate) use cluster::{Cluster, NODES, RELAXED};
+pub(crate) use browser::{Browser, Look, wants_pictures};
+pub(crate) use cli::{Cli, Run, Servers, number};
+pub(crate) use cluster::{Cluster, NODES};
 pub(crate) use collector::Collector;
 pub(crate) use disk::{SmallDisk, Strace};
-pub(crate) use node::{Node, RUNTIME, demo, free_port, post_events, test_node};
+pub(crate) use node::{Node, RUNTIME, post_events};
+pub(crate) use ports::free_port;
 pub(crate) use process::{Folder, Process, signal};
+pub(crate) use programs::{
+    RELAXED, binary, demo, example, python, relaxed, test_node, through, tidings, tool,
+};
 pub(crate) use sign_ups::{Outcome, Request, SignUps};
 pub(crate) use wait::{becomes, eventually, meanwhile, millis, secs, wait_until};
 
@@ -41,20 +48,9 @@ pub(crate) fn by_profile<T>(debug: T, release: T) -> T {
     if cfg!(debug_assertions) { debug } else { release }
 }
 
-/// Says that the current test cannot run here. The line passes the capture of the test's output.
-pub(crate) fn skip(reason: &str) {
-    let line = format!("\nskip {}: {reason}\n", thread::current().name().unwrap());
-    stdout().write_all(line.as_bytes()).unwrap();
-}
-
-/// Whether the program is installed. If it is not, the current test is reported as skipped.
-pub(crate) fn is_installed(program: impl AsRef<Path>) -> bool {
-    let folders = var_os("PATH").unwrap_or_default();
-    let is_found = std::env::split_paths(&folders).any(|folder| folder.join(&program).is_file());
-    if !is_found {
-        skip(&format!("{} is not installed", program.as_ref().display()));
-    }
-    is_found
+/// The absolute path of a file of this repository.
+pub(crate) fn in_repository(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap().join(path)
 }
 
 /// The text of a file, which is empty as long as the file does not exist.

@@ -79,36 +79,6 @@ impl Nodes {
     }
 }
 
-/// Before the first checkpoint, a follower starts without its `[cluster]` section, and then with
-/// only itself in `cluster.nodes`.
-#[test]
-#[ignore = "acceptance"]
-fn a_follower_that_has_lost_its_settings_does_not_run_alone() {
-    let (mut nodes, [first, second, third]) = Nodes::with_one_event();
-    let file = nodes.cluster.file(second, "node.toml");
-    let settings: toml::Table = text_of(&file).parse().unwrap();
-    nodes.crash(&[second]);
-    let mut changed = settings.clone();
-    changed.remove("cluster");
-    fs::write(&file, changed.to_string()).unwrap();
-    assert_contains(&nodes.start_refused(second), "no [cluster] section");
-
-    nodes.crash(&[first, third]);
-    let mut changed = settings.clone();
-    let address = settings["cluster"]["address"].as_str().unwrap();
-    changed["cluster"]["nodes"] = format!("{second}={address}").into();
-    fs::write(&file, changed.to_string()).unwrap();
-    nodes.start(&[second]);
-    wait_until(PATIENCE, || nodes.servers[second].status()["node"] == second);
-    assert!(nodes.servers[second].publish("alone").is_err());
-    nodes.crash(&[second]);
-
-    fs::write(&file, settings.to_string()).unwrap();
-    nodes.start(&NODES);
-    nodes.wait_until_stored(second, "last");
-    nodes.wait_for_event(first, "last");
-}
-
 /// Two nodes acknowledge an event. Then one copy is damaged, and the first node, which has the other
 /// copy, is down.
 fn only_one_good_copy() -> (Nodes, [&'static str; 3]) {
@@ -147,39 +117,74 @@ fn a_majority_waits_for_the_only_good_copy_of_an_acknowledged_event() {
     nodes.wait_for_event(second, "precious");
 }
 
-#[test]
-#[ignore = "acceptance"]
-fn an_awaited_node_that_was_given_up_halts() {
-    let (mut nodes, [first, _, third]) = only_one_good_copy();
-    nodes.servers[third].run(&format!("node continue-without {first}"));
-    nodes.wait_until_stored(third, "later");
-    assert_contains(&nodes.start_refused(first), "another history");
-}
+mod slow {
+    use super::*;
 
-/// All nodes are restored from copies of different times. The oldest two start first.
-#[test]
-#[ignore = "acceptance"]
-fn the_newest_of_three_restored_nodes_halts_and_the_others_go_on() {
-    let (mut nodes, _) = Nodes::with_one_event();
-    let paths = |nodes: &Nodes, node| ["data", "copy"].map(|name| nodes.cluster.file(node, name));
-    for node in NODES {
-        (0..3).for_each(|n| nodes.wait_until_stored(node, &format!("before-{node}-{n}")));
-        signal(nodes.processes[node].pid(), Signal::STOP);
-        Command::new("cp").args(["-a", "--sparse=always"]).args(paths(&nodes, node)).text();
-        signal(nodes.processes[node].pid(), Signal::CONT);
-    }
-    nodes.crash(&NODES);
-    for [data, copy] in NODES.map(|node| paths(&nodes, node)) {
-        fs::remove_dir_all(&data).unwrap();
-        fs::rename(copy, data).unwrap();
-    }
-    nodes.start(&["n1", "n2"]);
-    nodes.wait_until_stored("n1", "restored");
+    /// Before the first checkpoint, a follower starts without its `[cluster]` section, and then with
+    /// only itself in `cluster.nodes`.
+    #[test]
+    #[ignore = "slow"]
+    fn a_follower_that_has_lost_its_settings_does_not_run_alone() {
+        let (mut nodes, [first, second, third]) = Nodes::with_one_event();
+        let file = nodes.cluster.file(second, "node.toml");
+        let settings: toml::Table = text_of(&file).parse().unwrap();
+        nodes.crash(&[second]);
+        let mut changed = settings.clone();
+        changed.remove("cluster");
+        fs::write(&file, changed.to_string()).unwrap();
+        assert_contains(&nodes.start_refused(second), "no [cluster] section");
 
-    let log = nodes.start_refused("n3");
-    let mut reasons = log.lines().filter(|line| line.contains("another history"));
-    assert!(reasons.any(|line| line.contains("Keep this data directory")), "{log}");
-    nodes.start_refused("n3");
-    nodes.wait_for_problem("n1", &[r#""kind":"node_halted""#, "another history"]);
-    nodes.wait_until_stored("n2", "last");
+        nodes.crash(&[first, third]);
+        let mut changed = settings.clone();
+        let address = settings["cluster"]["address"].as_str().unwrap();
+        changed["cluster"]["nodes"] = format!("{second}={address}").into();
+        fs::write(&file, changed.to_string()).unwrap();
+        nodes.start(&[second]);
+        wait_until(PATIENCE, || nodes.servers[second].status()["node"] == second);
+        assert!(nodes.servers[second].publish("alone").is_err());
+        nodes.crash(&[second]);
+
+        fs::write(&file, settings.to_string()).unwrap();
+        nodes.start(&NODES);
+        nodes.wait_until_stored(second, "last");
+        nodes.wait_for_event(first, "last");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn an_awaited_node_that_was_given_up_halts() {
+        let (mut nodes, [first, _, third]) = only_one_good_copy();
+        nodes.servers[third].run(&format!("node continue-without {first}"));
+        nodes.wait_until_stored(third, "later");
+        assert_contains(&nodes.start_refused(first), "another history");
+    }
+
+    /// All nodes are restored from copies of different times. The oldest two start first.
+    #[test]
+    #[ignore = "slow"]
+    fn the_newest_of_three_restored_nodes_halts_and_the_others_go_on() {
+        let (mut nodes, _) = Nodes::with_one_event();
+        let paths =
+            |nodes: &Nodes, node| ["data", "copy"].map(|name| nodes.cluster.file(node, name));
+        for node in NODES {
+            (0..3).for_each(|n| nodes.wait_until_stored(node, &format!("before-{node}-{n}")));
+            signal(nodes.processes[node].pid(), Signal::STOP);
+            Command::new("cp").args(["-a", "--sparse=always"]).args(paths(&nodes, node)).text();
+            signal(nodes.processes[node].pid(), Signal::CONT);
+        }
+        nodes.crash(&NODES);
+        for [data, copy] in NODES.map(|node| paths(&nodes, node)) {
+            fs::remove_dir_all(&data).unwrap();
+            fs::rename(copy, data).unwrap();
+        }
+        nodes.start(&["n1", "n2"]);
+        nodes.wait_until_stored("n1", "restored");
+
+        let log = nodes.start_refused("n3");
+        let mut reasons = log.lines().filter(|line| line.contains("another history"));
+        assert!(reasons.any(|line| line.contains("Keep this data directory")), "{log}");
+        nodes.start_refused("n3");
+        nodes.wait_for_problem("n1", &[r#""kind":"node_halted""#, "another history"]);
+        nodes.wait_until_stored("n2", "last");
+    }
 }

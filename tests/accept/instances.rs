@@ -46,7 +46,7 @@ impl Bus {
 
     /// Starts an instance that reads its secret from the file `credential`.
     fn start_welcome(&self, version: &str) -> Process {
-        let mut command = Command::new(program_beside_binary("welcome"));
+        let mut command = Command::new(example("welcome"));
         command.current_dir(&self.read_only).env("TMPDIR", &self.read_only);
         command.env("TIDINGS_CONNECT", &self.address).env("TIDINGS_PROGRAM_VERSION", version);
         command.env("TIDINGS_CREDENTIAL_FILE", self.node.folder.join("credential"));
@@ -199,17 +199,21 @@ fn an_instance_follows_its_permissions_and_its_rotated_secret_until_it_is_revoke
     assert_eq!(bus.node.get("/v1/credentials/welcome").unwrap().status, 404);
 }
 
-/// After a restore, a new cluster answers at the old address. The read models of the instance would stay wrong.
-#[test]
-#[ignore = "acceptance"]
-fn an_instance_that_reaches_only_another_cluster_exits() {
-    let mut bus = Bus::start();
-    bus.write_secret(&bus.capture("credential create welcome --consume welcome=users"));
-    let mut instance = bus.start_welcome("1.0");
-    bus.instance("1.0", "ready");
-    bus.node.kill();
-    let (_other, began) = (Node::started(serve(&bus.address)), Instant::now());
-    assert!(!instance.wait(PATIENCE).success());
-    println!("the instance has exited after {:?}", began.elapsed());
-    assert_contains(&instance.log(), "as after a restore");
+mod slow {
+    use super::*;
+
+    /// After a restore, a new cluster answers at the old address. The read models of the instance would stay wrong.
+    #[test]
+    #[ignore = "slow"]
+    fn an_instance_that_reaches_only_another_cluster_exits() {
+        let mut bus = Bus::start();
+        bus.write_secret(&bus.capture("credential create welcome --consume welcome=users"));
+        let mut instance = bus.start_welcome("1.0");
+        bus.instance("1.0", "ready");
+        bus.node.kill();
+        let (_other, began) = (Node::started(serve(&bus.address)), Instant::now());
+        assert!(!instance.wait(PATIENCE).success());
+        println!("the instance has exited after {:?}", began.elapsed());
+        assert_contains(&instance.log(), "as after a restore");
+    }
 }

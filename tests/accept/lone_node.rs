@@ -1,6 +1,5 @@
 //! One node: the way of a sign-up, SIGKILLs under load, bad input, and the time that a start takes.
 
-use std::thread::sleep;
 use std::time::Instant;
 
 use serde_json::json;
@@ -8,12 +7,10 @@ use serde_json::json;
 use crate::harness::*;
 
 #[test]
-fn a_sign_up_is_mailed_and_counted_in_time_and_has_a_delivery_history() {
-    let mut node = Node::started(demo());
-    let began = Instant::now();
+fn a_sign_up_is_mailed_and_counted_and_has_a_delivery_history() {
+    let mut node = Node::started(relaxed(demo()));
     assert_eq!(node.sign_up("ada@example.org"), 201);
-    wait_until(secs(5), || !node.mails().is_empty() && node.n_counted() == 1);
-    assert!(began.elapsed() < by_profile(secs(2), millis(50)), "{:?}", began.elapsed());
+    wait_until(secs(60), || !node.mails().is_empty() && node.n_counted() == 1);
     assert_eq!(node.sign_up("ada"), 422);
 
     let [mail] = node.mails().try_into().unwrap();
@@ -28,20 +25,19 @@ fn a_sign_up_is_mailed_and_counted_in_time_and_has_a_delivery_history() {
 #[test]
 fn no_acknowledged_sign_up_is_lost_when_the_node_is_killed() {
     let (n_kills, rate) = sized((3, 300), (10, 2_000));
-    let mut node = Node::started(demo());
+    let mut node = Node::started(relaxed(demo()));
     let load = SignUps::start(&node, rate);
     for _ in 0..n_kills {
-        sleep(millis(1_500));
+        load.wait_for_more(rate);
         node.kill();
-        println!("ready again after {:?}", node.start(demo()));
+        println!("ready again after {:?}", node.start(relaxed(demo())));
     }
-    sleep(millis(1_500));
+    load.wait_for_more(rate);
     node.assert_handled(&load.stop());
     node.stop();
 }
 
 #[test]
-#[ignore = "acceptance"]
 fn each_kind_of_bad_input_has_its_own_status_and_stores_nothing() {
     let mut node = Node::started(tidings("serve"));
     node.run("topic create t");
@@ -91,19 +87,13 @@ mod alone {
         assert!(empty < by_profile(millis(500), millis(150)) && filled < millis(1_500));
     }
 
-    /// Speed is not judged here.
     #[test]
     #[ignore = "acceptance"]
-    fn each_benchmark_runs_and_reports() {
-        for benchmark in [
-            "disk --for 1s",
-            "publish --events 20000",
-            "e2e --events 10000 --groups 2",
-            "latency --rate 500 --for 2s",
-        ] {
-            let (folder, words) = (Folder::new(), format!("bench {benchmark} -o json --data"));
-            let report = tidings(&words).arg(folder.join("data")).json();
-            assert!(report["durable"].is_string(), "{report}");
-        }
+    fn a_sign_up_is_mailed_and_counted_in_time() {
+        let node = Node::started(demo());
+        let began = Instant::now();
+        assert_eq!(node.sign_up("ada@example.org"), 201);
+        wait_until(secs(5), || !node.mails().is_empty() && node.n_counted() == 1);
+        assert!(began.elapsed() < by_profile(secs(2), millis(50)), "{:?}", began.elapsed());
     }
 }

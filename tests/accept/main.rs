@@ -1,33 +1,40 @@
 //! Acceptance tests: real processes of the `tidings` binary, real signals, real brokers.
 //!
-//! Plain `cargo test` runs three short tests. All others are ignored, because they take long or
-//! need tools; `docs/proof.md` says how to run them. Their paths tell `.ci/run` how to run them:
+//! They are a target of the package `tidings-cli`, so that Cargo builds the binary with them. `cargo test` runs
+//! the tests without `#[ignore]`, which need no tool and assert no time. The modules in the path of an
+//! ignored test say how it runs; `docs/proof.md` has the commands.
 //!
-//! - A test in a module `alone` measures time or uses all cores, so no other test may run beside it. Only
-//!   builds with the lowest priority do.
-//! - A test in a module `manual`, or in `release`, is not run by CI.
-//! - A test in `brokers` needs a binary with the feature of its broker.
+//! | module | meaning |
+//! |---|---|
+//! | none of these | `.ci/run` runs it in a debug build, beside other tests |
+//! | `alone` | it asserts a time or uses all cores, so no other test runs beside it |
+//! | `slow` | only `.ci/full` runs it |
+//! | `release` | the same, and it needs a release build and the whole machine |
+//! | `brokers` | only `.ci/full` runs it, because it needs the feature `brokers` |
 //!
-//! A test that cannot run on this machine prints a line that begins with `skip`, and passes.
+//! A test that lacks a tool fails, and says how to install the tool.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `ACCEPT_BINARY` | the binary under test; by default `tidings` in the folder of this profile |
+//! | `ACCEPT_BINARY` | the binary under test; by default the `tidings` of this build |
 //! | `ACCEPT_FULL` | if it is set, the loads have their full size, which needs a release build |
-//! | `ACCEPT_BROKER` | `nats` (default), `kafka`, `rabbitmq`, or the URL of a broker that runs already |
+//! | `ACCEPT_BROKER` | for tests that name no broker: `nats` (default), `kafka`, `rabbitmq`, or the URL of a running broker |
 //! | `ACCEPT_KAFKA` | a server to run instead of Nisshi: it gets a port and a directory, and must not fork |
-//! | `ACCEPT_KAFKA_TLS` | if it is set, the binary has the feature `kafka-tls` |
 //! | `ACCEPT_RABBITMQ` | a `rabbitmq-server` to run instead of the one in Debian's package |
+//! | `SCREENSHOTS` | the absolute path of a folder for pictures of the dashboard |
 #![cfg(test)]
 #![expect(clippy::disallowed_methods, reason = "these tests happen in real time")]
 
 mod harness;
 
 mod backup;
+mod bench;
 mod brokers;
 mod clients;
 mod cluster;
+mod commands;
 mod consumers;
+mod dashboard;
 mod deployment;
 mod disk_faults;
 mod disk_space;
@@ -35,12 +42,16 @@ mod duplicates;
 mod handlers;
 mod history;
 mod instances;
+mod launcher;
 mod lone_node;
 mod membership;
 mod monitoring;
 mod project;
 mod release;
+mod resources;
 mod schemas;
 mod startup;
+mod state;
 mod traces;
 mod verify;
+mod waiting;

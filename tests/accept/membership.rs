@@ -19,7 +19,7 @@ fn grown_cluster() -> Cluster {
     lone.run("topic create t");
     publish(&lone, 5);
     lone.stop();
-    cluster.run("up -n 3 --port 0");
+    cluster.up("-n 3").text();
     cluster
 }
 
@@ -51,54 +51,60 @@ fn assert_refused_and_replaced(cluster: &Cluster, reasons: &[&str], change: impl
     assert_eq!(cluster.n_voters(), 3);
 }
 
-#[test]
-#[ignore = "acceptance"]
-fn a_node_with_a_foreign_wiped_or_old_directory_is_refused_and_can_be_replaced() {
-    let cluster = grown_cluster();
-    let data = |node: &str| cluster.file(node, "data");
-    let replace_data = |node: &str, with| {
-        fs::remove_dir_all(data(node)).unwrap();
-        Command::new("cp").arg("-r").arg(with).arg(data(node)).text();
-    };
-    assert_refused_and_replaced(&cluster, &["belongs to"], |node| {
-        let other = Cluster::started(&[RELAXED]);
-        other.run("down");
-        replace_data(node, other.file(node, "data"));
-    });
-    let reasons = ["directory was wiped", "is an old copy", "another history"];
-    assert_refused_and_replaced(&cluster, &reasons, |node| fs::remove_dir_all(data(node)).unwrap());
-    assert_refused_and_replaced(&cluster, &reasons[1..], |node| {
-        let old_copy = cluster.folder.join("copy");
-        Command::new("cp").arg("-r").arg(data(node)).arg(&old_copy).text();
-        cluster.run(&format!("revive {node}"));
-        publish(&cluster, 1_000);
-        cluster.run(&format!("kill {node}"));
-        replace_data(node, old_copy);
-    });
-    assert_refused_and_replaced(&cluster, &["belongs to"], |node| {
-        replace_data(node, data(&cluster.leader()));
-    });
-}
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "acceptance"]
-fn a_cluster_starts_again_after_nodes_were_replaced_and_removed() {
-    let cluster = Cluster::started(&[RELAXED]);
-    let n_voters_after_restart = || {
-        cluster.run("down");
-        cluster.run("up");
-        cluster.n_voters()
-    };
-    cluster.run("node add");
-    cluster.run("revive n4");
-    cluster.run("node replace n3 --with n4");
-    assert_eq!(n_voters_after_restart(), 3);
+    #[test]
+    #[ignore = "slow"]
+    fn a_node_with_a_foreign_wiped_or_old_directory_is_refused_and_can_be_replaced() {
+        let cluster = grown_cluster();
+        let data = |node: &str| cluster.file(node, "data");
+        let replace_data = |node: &str, with| {
+            fs::remove_dir_all(data(node)).unwrap();
+            Command::new("cp").arg("-r").arg(with).arg(data(node)).text();
+        };
+        assert_refused_and_replaced(&cluster, &["belongs to"], |node| {
+            let other = Cluster::started(&[RELAXED]);
+            other.run("down");
+            replace_data(node, other.file(node, "data"));
+        });
+        let reasons = ["directory was wiped", "is an old copy", "another history"];
+        assert_refused_and_replaced(&cluster, &reasons, |node| {
+            fs::remove_dir_all(data(node)).unwrap()
+        });
+        assert_refused_and_replaced(&cluster, &reasons[1..], |node| {
+            let old_copy = cluster.folder.join("copy");
+            Command::new("cp").arg("-r").arg(data(node)).arg(&old_copy).text();
+            cluster.run(&format!("revive {node}"));
+            publish(&cluster, 1_000);
+            cluster.run(&format!("kill {node}"));
+            replace_data(node, old_copy);
+        });
+        assert_refused_and_replaced(&cluster, &["belongs to"], |node| {
+            replace_data(node, data(&cluster.leader()));
+        });
+    }
 
-    // Two nodes would be left. The refusal must not leave n2 drained.
-    assert!(cluster.try_run("node remove n2").is_err());
-    assert!(cluster.members().iter().all(|node| node["drain"] != "drained"));
+    #[test]
+    #[ignore = "slow"]
+    fn a_cluster_starts_again_after_nodes_were_replaced_and_removed() {
+        let cluster = Cluster::started(&[RELAXED]);
+        let n_voters_after_restart = || {
+            cluster.run("down");
+            cluster.run("up");
+            cluster.n_voters()
+        };
+        cluster.run("node add");
+        cluster.run("revive n4");
+        cluster.run("node replace n3 --with n4");
+        assert_eq!(n_voters_after_restart(), 3);
 
-    cluster.run("up -n 5");
-    cluster.run("node remove n1 n2");
-    assert_eq!(n_voters_after_restart(), 3);
+        // Two nodes would be left. The refusal must not leave n2 drained.
+        assert!(cluster.try_run("node remove n2").is_err());
+        assert!(cluster.members().iter().all(|node| node["drain"] != "drained"));
+
+        cluster.run("up -n 5");
+        cluster.run("node remove n1 n2");
+        assert_eq!(n_voters_after_restart(), 3);
+    }
 }

@@ -1,7 +1,6 @@
 //! The alert rules and the Grafana page, with a real Prometheus: `apt-get install prometheus`.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use serde_json::{Value, json};
 use tidings_client::{Connection, segment};
@@ -22,7 +21,7 @@ impl Prometheus {
     fn scraping(node: &Node) -> Self {
         let settings = SETTINGS.replace("15s", "1s").replace("7270", &node.port.to_string());
         node.folder.write("alerts.yml", ALERTS);
-        let (port, mut command) = (free_port(), Command::new("prometheus"));
+        let (port, mut command) = (free_port(), tool("prometheus", "apt-get install prometheus"));
         command.arg("--config.file").arg(node.folder.write("prometheus.yml", settings));
         command.arg("--storage.tsdb.path").arg(node.folder.join("prometheus"));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));
@@ -50,53 +49,56 @@ impl Prometheus {
 #[test]
 #[ignore = "acceptance"]
 fn the_alert_rules_pass_their_tests() {
-    if is_installed("promtool") {
-        for words in ["check config prometheus.yml", "test rules alerts_test.yml"] {
-            let mut promtool = Command::new("promtool");
-            println!(
-                "{}",
-                promtool.current_dir("cluster-config/prometheus").args(words.split(' ')).text()
-            );
-        }
+    for words in ["check config prometheus.yml", "test rules alerts_test.yml"] {
+        let mut promtool = tool("promtool", "apt-get install prometheus");
+        println!(
+            "{}",
+            promtool
+                .current_dir(in_repository("cluster-config/prometheus"))
+                .args(words.split(' '))
+                .text()
+        );
     }
 }
 
-/// A renamed metric or label would leave a graph empty, or silence an alert.
-#[test]
-#[ignore = "acceptance"]
-fn every_graph_has_data_and_real_problems_alert() {
-    if !is_installed("prometheus") {
-        return;
-    }
-    let node = Node::started(tidings("demo --rate 5"));
-    let prometheus = Prometheus::scraping(&node);
-    eventually(secs(60), || {
-        prometheus.query(r#"tidings_dead_letters_held{group="notifications"}"#)
-    });
-    let no_address = json!({"user_id": "7d444840-9dc0-11d1-b245-5ffdce74fad2", "email": "nobody"});
-    node.run(&format!("publish users {no_address} --type user.signed_up.v1"));
-    becomes(secs(60), true, || {
-        prometheus
-            .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "group")
-            .contains("notifications")
-    });
-    node.run("group pause notifications");
-    becomes(secs(60), true, || {
-        prometheus.labels(r#"ALERTS{alertname="TidingsProblem"}"#, "kind").contains("paused")
-    });
-    let topics = prometheus.labels("tidings_events_published_total > 0", "topic");
-    assert!(topics.contains("mail"), "emitted events are not counted: {topics:?}");
+mod slow {
+    use super::*;
 
-    let page: Value = serde_json::from_str(PAGE).unwrap();
-    let jobs = page["templating"]["list"][1]["query"].as_str().unwrap();
-    let (metric, label) = line_after(jobs, "label_values(").split_once(", ").unwrap();
-    let job = prometheus.labels(metric, label.trim_end_matches(')')).pop_first().unwrap();
-    for panel in page["panels"].as_array().unwrap() {
-        for target in panel["targets"].as_array().unwrap() {
-            let query = target["expr"].as_str().unwrap();
-            let query = query.replace("$job", &job).replace("$__rate_interval", "1m");
-            let series = eventually(secs(60), || prometheus.query(&query));
-            println!("{}: {} series", panel["title"], series.len());
+    /// A renamed metric or label would leave a graph empty, or silence an alert.
+    #[test]
+    #[ignore = "slow"]
+    fn every_graph_has_data_and_real_problems_alert() {
+        let node = Node::started(tidings("demo --rate 5"));
+        let prometheus = Prometheus::scraping(&node);
+        eventually(secs(60), || {
+            prometheus.query(r#"tidings_dead_letters_held{group="notifications"}"#)
+        });
+        let no_address =
+            json!({"user_id": "7d444840-9dc0-11d1-b245-5ffdce74fad2", "email": "nobody"});
+        node.run(&format!("publish users {no_address} --type user.signed_up.v1"));
+        becomes(secs(60), true, || {
+            prometheus
+                .labels(r#"ALERTS{alertname="TidingsNewDeadLetters"}"#, "group")
+                .contains("notifications")
+        });
+        node.run("group pause notifications");
+        becomes(secs(60), true, || {
+            prometheus.labels(r#"ALERTS{alertname="TidingsProblem"}"#, "kind").contains("paused")
+        });
+        let topics = prometheus.labels("tidings_events_published_total > 0", "topic");
+        assert!(topics.contains("mail"), "emitted events are not counted: {topics:?}");
+
+        let page: Value = serde_json::from_str(PAGE).unwrap();
+        let jobs = page["templating"]["list"][1]["query"].as_str().unwrap();
+        let (metric, label) = line_after(jobs, "label_values(").split_once(", ").unwrap();
+        let job = prometheus.labels(metric, label.trim_end_matches(')')).pop_first().unwrap();
+        for panel in page["panels"].as_array().unwrap() {
+            for target in panel["targets"].as_array().unwrap() {
+                let query = target["expr"].as_str().unwrap();
+                let query = query.replace("$job", &job).replace("$__rate_interval", "1m");
+                let series = eventually(secs(60), || prometheus.query(&query));
+                println!("{}: {} series", panel["title"], series.len());
+            }
         }
     }
 }

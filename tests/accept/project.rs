@@ -7,8 +7,7 @@ use serde_json::{Value, json};
 use tidings_client::{Connection, JSON};
 
 use crate::harness::{
-    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, number, program_beside_binary,
-    secs, text_of,
+    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, example, number, secs, text_of,
 };
 
 pub(crate) const FILE: &str = "tidings.project.toml";
@@ -19,7 +18,7 @@ pub(crate) fn example_project() -> String {
     let text = text.lines().filter(|line| !line.starts_with("port ="));
     let text = text.collect::<Vec<_>>().join("\n");
     ["users", "notifications", "analytics"].iter().fold(text, |text, name| {
-        let program = program_beside_binary(name);
+        let program = example(name);
         text.replace(&format!("../target/release/{name}"), program.to_str().unwrap())
     })
 }
@@ -74,11 +73,11 @@ fn failure(cluster: &Cluster, words: &str) -> String {
 
 /// Every sign-up gets one mail and is counted once, whatever the commands do to the instances.
 #[test]
-#[ignore = "it needs the example programs"]
+#[ignore = "acceptance"]
 fn example_programs_are_scaled_restarted_killed_and_stopped() {
     let cluster = Cluster::new(&[RELAXED]);
     cluster.folder.write(FILE, example_project());
-    cluster.run("up --port 0");
+    cluster.up("").text();
     let all = ["analytics.1", "notifications.1", "notifications.2", "users.1", "users.2"];
     let all_ready = all.map(|name| format!("{name} ready"));
     wait_for_states(&cluster, &all_ready);
@@ -117,54 +116,6 @@ fn example_programs_are_scaled_restarted_killed_and_stopped() {
     assert!(!cluster.folder.join(".tidings/cluster").exists());
 }
 
-/// Each mistake gets an error with its remedy, and the next `up` follows the corrected file.
-#[test]
-#[ignore = "it needs the example programs"]
-fn mistakes_are_explained_and_a_changed_file_is_applied() {
-    let cluster = Cluster::new(&[RELAXED]);
-    let write = |command: &str, topic: &str| {
-        let service = format!("command = {command}\nconsume = {{ welcome = ['{topic}'] }}");
-        cluster
-            .folder
-            .write(FILE, format!("nodes = 1\n[services.greeter]\ninstances = 2\n{service}"));
-    };
-    write("['bin/missing']", "users");
-    assert_contains(&failure(&cluster, "up --port 0"), "bin/missing`");
-    assert!(!cluster.folder.join(".tidings").exists(), "nothing has started");
-
-    let welcome = format!("[{:?}]", program_beside_binary("welcome"));
-    write(&welcome, "orders");
-    let told = failure(&cluster, "up --port 0");
-    assert_contains(&told, "may not read the topic users");
-    assert_contains(&told, "[services.greeter]");
-    write(&welcome, "users");
-    cluster.run("up");
-    let before = pids(&cluster, "greeter");
-
-    write("['sh', '-c', 'echo no database; exit 3']", "users");
-    for command in ["restart greeter", "restart greeter", "up"] {
-        let told = failure(&cluster, command);
-        assert_contains(
-            &told,
-            "greeter.1 ended with exit status: 3 before it was ready\n  | no database",
-        );
-        assert_eq!(pids(&cluster, "greeter"), [Value::Null, before[1].clone()]);
-    }
-    write(&format!("{welcome}\nenv = {{ TIDINGS_PROGRAM_VERSION = '2' }}"), "users");
-    cluster.run("up");
-    wait_for_states(&cluster, &["greeter.1 ready", "greeter.2 ready"]);
-    assert_ne!(pids(&cluster, "greeter.2")[0], before[1], "its variables have changed");
-
-    assert_contains(&failure(&cluster, "scale billing=1"), "its services are: greeter");
-    cluster.folder.write(FILE, "");
-    assert_contains(
-        &String::from_utf8_lossy(&cluster.command("up").output().unwrap().stderr),
-        "revoked",
-    );
-    assert_eq!(cluster.n_running(), 1);
-    assert!(!cluster.file("credentials", "greeter").exists());
-}
-
 /// A consumer over HTTP gets the nodes and its secret from the launcher, and is scaled like an instance.
 #[test]
 #[ignore = "acceptance"]
@@ -175,7 +126,7 @@ fn a_project_runs_clients_of_the_http_api() {
     let service =
         format!("protocol = 'http'\ncommand = {command}\nconsume = {{ audit = ['orders'] }}");
     cluster.folder.write(FILE, format!("nodes = 1\n[services.audit]\n{service}"));
-    cluster.run("up --port 0");
+    cluster.up("").text();
     cluster.run("scale audit=2");
     wait_for_states(&cluster, &["audit.1 ready", "audit.2 ready"]);
     cluster.run("restart audit");
@@ -187,13 +138,12 @@ fn a_project_runs_clients_of_the_http_api() {
     assert_eq!(pids(&cluster, "audit"), before);
 }
 
-/// The shortest retention is one minute.
-mod manual {
+mod slow {
     use super::*;
 
     /// The new version runs, and never becomes ready.
     #[test]
-    #[ignore = "it waits twice for a minute"]
+    #[ignore = "slow"]
     fn a_second_up_does_not_spread_a_broken_version() {
         let cluster = Cluster::new(&[RELAXED]);
         let write = |command: &str| {
@@ -201,8 +151,8 @@ mod manual {
                 format!("instances = 2\ncommand = {command}\nconsume = {{ welcome = ['users'] }}");
             cluster.folder.write(FILE, format!("nodes = 1\n[services.greeter]\n{service}"));
         };
-        write(&format!("[{:?}]", program_beside_binary("welcome")));
-        cluster.run("up --port 0");
+        write(&format!("[{:?}]", example("welcome")));
+        cluster.up("").text();
         let before = pids(&cluster, "greeter.2");
         write("['sleep', '600']");
         for _ in 0..2 {
@@ -211,13 +161,14 @@ mod manual {
         }
     }
 
-    /// The log no longer has the first sign-up, so only the data directories can know it.
+    /// The log no longer has the first sign-up, so only the data directories can know it. The shortest
+    /// retention is one minute.
     #[test]
-    #[ignore = "it waits until an event has expired"]
+    #[ignore = "slow"]
     fn read_models_survive_a_restart_after_a_trim() {
         let cluster = Cluster::new(&[RELAXED, ("TIDINGS_RETENTION__AGE", "1m")]);
         cluster.folder.write(FILE, example_project());
-        cluster.run("up -n 1 --port 0");
+        cluster.up("-n 1").text();
         let first = sign_up(&cluster, "users.1");
         wait_until_counted(&cluster, 1);
         becomes(secs(180), 1, || number(&cluster.run("topic show users")["start"]));
@@ -233,5 +184,53 @@ mod manual {
             &failure(&cluster, "scale users=3"),
             "a new read model would be incomplete",
         );
+    }
+
+    /// Each mistake gets an error with its remedy, and the next `up` follows the corrected file.
+    #[test]
+    #[ignore = "slow"]
+    fn mistakes_are_explained_and_a_changed_file_is_applied() {
+        let cluster = Cluster::new(&[RELAXED]);
+        let write = |command: &str, topic: &str| {
+            let service = format!("command = {command}\nconsume = {{ welcome = ['{topic}'] }}");
+            cluster
+                .folder
+                .write(FILE, format!("nodes = 1\n[services.greeter]\ninstances = 2\n{service}"));
+        };
+        write("['bin/missing']", "users");
+        assert_contains(&failure(&cluster, "up --port 0"), "bin/missing`");
+        assert!(!cluster.folder.join(".tidings").exists(), "nothing has started");
+
+        let welcome = format!("[{:?}]", example("welcome"));
+        write(&welcome, "orders");
+        let told = failure(&cluster, "up --port 0");
+        assert_contains(&told, "may not read the topic users");
+        assert_contains(&told, "[services.greeter]");
+        write(&welcome, "users");
+        cluster.run("up");
+        let before = pids(&cluster, "greeter");
+
+        write("['sh', '-c', 'echo no database; exit 3']", "users");
+        for command in ["restart greeter", "restart greeter", "up"] {
+            let told = failure(&cluster, command);
+            assert_contains(
+                &told,
+                "greeter.1 ended with exit status: 3 before it was ready\n  | no database",
+            );
+            assert_eq!(pids(&cluster, "greeter"), [Value::Null, before[1].clone()]);
+        }
+        write(&format!("{welcome}\nenv = {{ TIDINGS_PROGRAM_VERSION = '2' }}"), "users");
+        cluster.run("up");
+        wait_for_states(&cluster, &["greeter.1 ready", "greeter.2 ready"]);
+        assert_ne!(pids(&cluster, "greeter.2")[0], before[1], "its variables have changed");
+
+        assert_contains(&failure(&cluster, "scale billing=1"), "its services are: greeter");
+        cluster.folder.write(FILE, "");
+        assert_contains(
+            &String::from_utf8_lossy(&cluster.command("up").output().unwrap().stderr),
+            "revoked",
+        );
+        assert_eq!(cluster.n_running(), 1);
+        assert!(!cluster.file("credentials", "greeter").exists());
     }
 }

@@ -58,7 +58,7 @@ fn an_idle_node_uses_less_than_one_percent_of_a_core() {
 fn a_service_on_three_nodes_handles_an_event_once() {
     const USER: &str = "7d444840-9dc0-11d1-b245-5ffdce74fad2";
     let cluster = Cluster::new(&[]);
-    cluster.command("up -n 3 --port 0 --").arg(program_beside_binary("welcome")).text();
+    cluster.command("up -n 3 --port 0 --").arg(example("welcome")).text();
     let user = json!({ "user_id": USER, "email": "ada@example.org" });
     cluster.run(&format!("publish users {user} --type user.signed_up.v1 --key {USER}"));
     let logs = || NODES.map(|node| text_of(cluster.file(node, "log.txt"))).concat();
@@ -214,7 +214,7 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
     const HOUR_MS: u64 = 3_600_000;
     let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
     let n_due = rate * seconds;
-    let cluster = Cluster::of_test_nodes("reminders");
+    let cluster = Cluster::of_test_nodes("reminders", &[]);
     let wall_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let reminder = |number: u64, at_ms| {
         let data = json!({ "number": number });

@@ -40,53 +40,7 @@ fn register(node: &Node, (topic, event_type): (&str, &str), schema: String) {
     node.run(&format!("schema put {topic} {event_type} {}", file.display()));
 }
 
-/// The parser drops keywords beside `$ref`, and takes `#` for the whole document. Both would change these results.
-#[test]
-#[ignore = "acceptance"]
-fn the_asyncapi_parser_accepts_the_document_and_keeps_the_tags_of_enums() {
-    if !is_installed("npm") {
-        return;
-    }
-    let node = Node::started(demo());
-    node.sign_up("ada@example.org");
-    register(&node, ("parcels", "parcel.booked.v1"), ParcelBooked::schema().unwrap());
-    let tagged = json!({
-        "$ref": "#/$defs/Link",
-        "properties": {"is": {"const": "link"}, "next": {"$ref": "#"}},
-        "discriminator": {"propertyName": "is"},
-        "$defs": {"Link": {"type": "object", "required": ["is"]}},
-    });
-    register(&node, ("parcels", "chain:linked.v1"), tagged.to_string());
-
-    let split = |rest: Value| json!({"by": "split", "cents": [1, 2], "rest": rest});
-    let parcel = |payment: Value| json!(["parcels", "parcel.booked.v1", booked(1, &payment)]);
-    let chain = |tag| json!(["parcels", "chain:linked.v1", {"is": "link", "next": {"is": tag}}]);
-    let (payloads, expected): (Vec<_>, Vec<_>) = [
-        (parcel(split(split(json!({"by": "card", "number": 1})))), true),
-        (parcel(json!({"by": "cash", "number": 1})), false),
-        (parcel(split(json!({"by": "cash", "cents": [1, 2]}))), false),
-        (parcel(json!({"by": "split", "cents": [1, "2"]})), false),
-        (chain("link"), true),
-        (chain("other"), false),
-        (json!(["users", "user.signed_up.v1", {"user_id": "7", "email": "ada@example.org"}]), true),
-        (json!(["users", "user.signed_up.v1", {"user_id": "7"}]), false),
-    ]
-    .into_iter()
-    .unzip();
-
-    let folder = Folder::new();
-    let mut install = Command::new("npm");
-    install.args(["install", "--prefix", ".", "--ignore-scripts", "--no-audit", "--no-fund"]);
-    install.arg("@asyncapi/parser@3.6.6").current_dir(folder.path()).text();
-    let script = folder.write("check.mjs", include_str!("asyncapi.mjs"));
-    let document = folder.write("asyncapi.json", node.run("asyncapi").to_string());
-    let said =
-        Command::new("node").arg(script).arg(document).arg(json!(payloads).to_string()).text();
-    println!("@asyncapi/parser 3.6.6: {said}");
-    assert_eq!(serde_json::from_str::<Value>(&said).unwrap()["valid"], json!(expected));
-}
-
-mod manual {
+mod release {
     use std::thread;
     use std::time::Instant;
 
@@ -110,7 +64,7 @@ mod manual {
 
     /// The same requests go in turns to a topic with a schema and to a topic without one.
     #[test]
-    #[ignore = "measurement"]
+    #[ignore = "release"]
     fn checked_ndjson_is_published_nearly_as_fast_as_unchecked_ndjson() {
         let node = Node::started(tidings("serve"));
         node.run("topic create unchecked");
@@ -132,5 +86,56 @@ mod manual {
         let median = ratios[ratios.len() / 2];
         println!("median ratio: {median:.2}");
         assert!(by_profile(0.1, 0.7) <= median);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// The parser drops keywords beside `$ref`, and takes `#` for the whole document. Both would change these results.
+    #[test]
+    #[ignore = "slow"]
+    fn the_asyncapi_parser_accepts_the_document_and_keeps_the_tags_of_enums() {
+        let node = Node::started(demo());
+        node.sign_up("ada@example.org");
+        register(&node, ("parcels", "parcel.booked.v1"), ParcelBooked::schema().unwrap());
+        let tagged = json!({
+            "$ref": "#/$defs/Link",
+            "properties": {"is": {"const": "link"}, "next": {"$ref": "#"}},
+            "discriminator": {"propertyName": "is"},
+            "$defs": {"Link": {"type": "object", "required": ["is"]}},
+        });
+        register(&node, ("parcels", "chain:linked.v1"), tagged.to_string());
+
+        let split = |rest: Value| json!({"by": "split", "cents": [1, 2], "rest": rest});
+        let parcel = |payment: Value| json!(["parcels", "parcel.booked.v1", booked(1, &payment)]);
+        let chain =
+            |tag| json!(["parcels", "chain:linked.v1", {"is": "link", "next": {"is": tag}}]);
+        let (payloads, expected): (Vec<_>, Vec<_>) = [
+            (parcel(split(split(json!({"by": "card", "number": 1})))), true),
+            (parcel(json!({"by": "cash", "number": 1})), false),
+            (parcel(split(json!({"by": "cash", "cents": [1, 2]}))), false),
+            (parcel(json!({"by": "split", "cents": [1, "2"]})), false),
+            (chain("link"), true),
+            (chain("other"), false),
+            (
+                json!(["users", "user.signed_up.v1", {"user_id": "7", "email": "ada@example.org"}]),
+                true,
+            ),
+            (json!(["users", "user.signed_up.v1", {"user_id": "7"}]), false),
+        ]
+        .into_iter()
+        .unzip();
+
+        let folder = Folder::new();
+        let mut install = tool("npm", "apt-get install npm");
+        install.args(["install", "--prefix", ".", "--ignore-scripts", "--no-audit", "--no-fund"]);
+        install.arg("@asyncapi/parser@3.6.6").current_dir(folder.path()).text();
+        let script = folder.write("check.mjs", include_str!("asyncapi.mjs"));
+        let document = folder.write("asyncapi.json", node.run("asyncapi").to_string());
+        let said =
+            Command::new("node").arg(script).arg(document).arg(json!(payloads).to_string()).text();
+        println!("@asyncapi/parser 3.6.6: {said}");
+        assert_eq!(serde_json::from_str::<Value>(&said).unwrap()["valid"], json!(expected));
     }
 }

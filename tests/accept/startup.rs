@@ -38,7 +38,7 @@ fn start_as_n2(cluster: &Cluster, changes: &[(&str, &str)]) -> Process {
 #[ignore = "acceptance"]
 fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
     let (cluster, other) = (Cluster::started(&[RELAXED]), Cluster::new(&[RELAXED]));
-    other.run("up -n 1 --port 0");
+    other.up("-n 1").text();
     other.run("down");
     let error_with = |changes: &[(&str, &str)]| {
         let mut process = start_as_n2(&cluster, changes);
@@ -60,36 +60,7 @@ fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
     assert_contains(&error_with(&[(&first, "nowhere")]), "n1=nowhere");
 }
 
-/// The second process has data of its own. It is refused by the other nodes, and tries again.
 #[test]
-#[ignore = "acceptance"]
-fn a_second_process_with_the_id_of_a_node_does_no_harm() {
-    let cluster = Cluster::started(&[RELAXED]);
-    let settings = text_of(cluster.file("n2", "node.toml"));
-    let port = format!("\nport = {}", line_after(&settings, "port = "));
-    let instances = format!("\nlisten = {}", line_after(&settings, "listen = "));
-    let changes = [
-        (&*address(&cluster, "n2"), &*format!("127.0.0.1:{}", free_port())),
-        (&port, &format!("\nport = {}", free_port())),
-        (&instances, "\nlisten = \"\""),
-        ("n2/data", "n2/second"),
-    ];
-    let mut second = start_as_n2(&cluster, &changes);
-    wait_until(secs(15), || second.log().contains("two processes run as n2"));
-    for n in 0..20 {
-        cluster.publish(n).unwrap();
-    }
-    second.terminate();
-
-    assert_contains(&second.log(), "peer refuses");
-    let logs = NODES.map(|node| text_of(cluster.file(node, "log.txt"))).concat() + &second.log();
-    assert!(!logs.contains("panicked"), "{logs}");
-    assert_eq!(cluster.events("t").len(), 20);
-    assert!(!cluster.shows_a_node_down());
-}
-
-#[test]
-#[ignore = "acceptance"]
 fn a_directory_of_an_older_format_is_refused_and_left_as_it_is() {
     const IDENTITY_OF_FORMAT_2: &str =
         "VElETg0X8HACAAAAAQAAAAtj0XfexG/TSn9qhhws8KwBAAAAAAAAAAAAAAAAAAAAEBEAAAAAAAA=";
@@ -158,4 +129,37 @@ fn tls_of(node_dir: &Path) -> Arc<ClientConfig> {
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.unwrap().with_root_certificates(roots);
     Arc::new(config.with_client_auth_cert(vec![certificate("tls.crt")], key).unwrap())
+}
+
+mod slow {
+    use super::*;
+
+    /// The second process has data of its own. It is refused by the other nodes, and tries again.
+    #[test]
+    #[ignore = "slow"]
+    fn a_second_process_with_the_id_of_a_node_does_no_harm() {
+        let cluster = Cluster::started(&[RELAXED]);
+        let settings = text_of(cluster.file("n2", "node.toml"));
+        let port = format!("\nport = {}", line_after(&settings, "port = "));
+        let instances = format!("\nlisten = {}", line_after(&settings, "listen = "));
+        let changes = [
+            (&*address(&cluster, "n2"), &*format!("127.0.0.1:{}", free_port())),
+            (&port, &format!("\nport = {}", free_port())),
+            (&instances, "\nlisten = \"\""),
+            ("n2/data", "n2/second"),
+        ];
+        let mut second = start_as_n2(&cluster, &changes);
+        wait_until(secs(15), || second.log().contains("two processes run as n2"));
+        for n in 0..20 {
+            cluster.publish(n).unwrap();
+        }
+        second.terminate();
+
+        assert_contains(&second.log(), "peer refuses");
+        let logs =
+            NODES.map(|node| text_of(cluster.file(node, "log.txt"))).concat() + &second.log();
+        assert!(!logs.contains("panicked"), "{logs}");
+        assert_eq!(cluster.events("t").len(), 20);
+        assert!(!cluster.shows_a_node_down());
+    }
 }

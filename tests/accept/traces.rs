@@ -1,8 +1,5 @@
 //! Following an event through real processes: its chain in `tidings event`, and its spans at a collector.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use serde_json::{Value, json};
 use tidings_client::JSON;
 
@@ -14,16 +11,11 @@ const CALLER: &str = "00f067aa0ba902b7";
 
 /// Sends a request as a client whose own span has these flags.
 fn post_traced(node: &Node, (path, body): (&str, Value), flags: &str) {
-    let (mut stream, body) =
-        (TcpStream::connect(("127.0.0.1", node.port)).unwrap(), body.to_string());
-    let trace = format!("traceparent: 00-{TRACE}-{CALLER}-{flags}\r\ntracestate: shop=1");
-    let content = format!("content-type: {JSON}\r\ncontent-length: {}", body.len());
-    let head = format!(
-        "POST {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{trace}\r\n{content}"
-    );
-    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
+    let mut curl = tool("curl", "apt-get install curl");
+    curl.args(["--noproxy", "*", "--include", "--data", &body.to_string()]);
+    curl.args(["-H", &format!("traceparent: 00-{TRACE}-{CALLER}-{flags}")]);
+    curl.args(["-H", "tracestate: shop=1", "-H", &format!("content-type: {JSON}")]);
+    let response = curl.arg(node.url() + path).text();
     assert!(response.starts_with("HTTP/1.1 201"), "{response}");
 }
 
@@ -33,12 +25,12 @@ fn header<'a>(event: &'a Value, name: &str) -> &'a str {
 }
 
 #[test]
-#[ignore = "it needs the example programs"]
+#[ignore = "acceptance"]
 fn one_sign_up_is_one_trace_and_one_chain_through_three_programs() {
-    let Some(collector) = Collector::start("http") else { return };
+    let collector = Collector::start("http");
     let cluster = Cluster::new(&[RELAXED]);
     cluster.folder.write(FILE, example_project().replace("instances = 2", "instances = 1"));
-    cluster.command("up -n 1 --port 0").envs(collector.variables.clone()).text();
+    cluster.up("-n 1").envs(collector.variables.clone()).text();
     let user = sign_up(&cluster, "users.1");
 
     let signed_up = cluster.events("users").remove(0);
@@ -79,7 +71,7 @@ fn one_sign_up_is_one_trace_and_one_chain_through_three_programs() {
 #[test]
 #[ignore = "acceptance"]
 fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
-    let Some(collector) = Collector::start("https") else { return };
+    let collector = Collector::start("https");
     let mut serve = tidings("serve --quiet");
     serve.envs(collector.variables.clone()).env("OTEL_BSP_SCHEDULE_DELAY", "3600000");
     serve.env("OTEL_SERVICE_NAME", "bus");
@@ -128,7 +120,7 @@ fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
 #[test]
 #[ignore = "acceptance"]
 fn tracing_refuses_no_event_and_obeys_the_caller() {
-    let Some(collector) = Collector::start("http") else { return };
+    let collector = Collector::start("http");
     let mut command = demo();
     command.envs(collector.variables.clone());
     let mut node = Node::started(command);

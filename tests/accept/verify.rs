@@ -1,7 +1,8 @@
 //! Short runs of `tidings demo` and `tidings verify`, which inject faults and judge the result.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+mod programs;
+mod verdicts;
+
 use std::process::Command;
 
 use serde_json::Value;
@@ -34,13 +35,12 @@ pub(crate) struct WelcomeProject(Folder);
 
 impl WelcomeProject {
     pub(crate) fn new() -> Self {
-        let (folder, program) = (Folder::new(), program_beside_binary("welcome"));
+        let (folder, program) = (Folder::new(), example("welcome"));
         let program = program.to_str().unwrap();
-        let project = text_of("services/welcome/tidings.project.toml");
+        let project = text_of(in_repository("services/welcome/tidings.project.toml"));
         folder.write("project.toml", project.replace("../../target/release/welcome", program));
-        folder.write("verify.toml", text_of("services/welcome/verify.toml"));
-        let script = folder.write("v2", format!("#!/bin/sh\ntouch v2-has-run\nexec '{program}'\n"));
-        fs::set_permissions(script, Permissions::from_mode(0o755)).unwrap();
+        folder.write("verify.toml", text_of(in_repository("services/welcome/verify.toml")));
+        folder.write_script("v2", &format!("touch v2-has-run\nexec '{program}'"));
         Self(folder)
     }
 
@@ -75,9 +75,15 @@ pub(crate) fn assert_bank_balances(report: &Value, n_accounts: u64) {
     }
 }
 
-fn relaxed(flags: &str) -> Command {
-    let mut command = tidings(&format!("verify -o json {flags}"));
-    command.envs([RELAXED]);
+/// The history stays in `target/tmp`, where it can be read after a failure.
+fn verify_relaxed(flags: &str) -> Command {
+    relaxed(tidings(&format!("verify -o json {flags}")))
+}
+
+/// For a test that writes or reads the files of the run.
+fn verify_in(folder: &Folder, flags: &str) -> Command {
+    let mut command = relaxed(tidings(&format!("verify {flags}")));
+    command.current_dir(folder.path());
     command
 }
 
@@ -86,14 +92,7 @@ fn relaxed(flags: &str) -> Command {
 fn the_demo_settles_and_leaves_a_sound_log() {
     let words = format!("demo --for {} --port {}", sized("5s", "20s"), free_port());
     let folder = assert_demo_settles(&mut tidings(&words));
-    tidings("log check").arg(folder.join("data")).text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn the_demo_settles_on_three_nodes_that_are_killed() {
-    let mut demo = tidings("demo --nodes 3 --port 0 --for 12s --kill-every 4s");
-    assert_demo_settles(demo.envs([RELAXED]));
+    tidings("node check").arg(folder.join("data")).text();
 }
 
 #[test]
@@ -107,63 +106,14 @@ fn guarantees_hold_when_a_lone_node_is_killed() {
 #[test]
 #[ignore = "acceptance"]
 fn guarantees_hold_when_leaders_are_killed() {
-    relaxed("--nodes 3 --for 15s --rate 300 --kill-every 5s --kill leader").text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_when_nodes_are_suspended() {
-    relaxed("--nodes 3 --for 10s --rate 300 --kill-every 0s --pause-every 3s").text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_when_all_nodes_are_killed_at_once() {
-    relaxed("--nodes 3 --for 12s --rate 300 --kill-every 0s --kill-all-every 5s").text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_for_the_program_of_a_user() {
-    let flags = "--nodes 3 --for 10s --kill-every 4s --publish services/welcome/verify.toml --";
-    relaxed(flags).arg(program_beside_binary("welcome")).text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_while_one_node_grows_to_three() {
-    relaxed("--nodes 1 --grow-to 3 --for 15s --rate 300 --kill-every 0s").text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_while_nodes_are_replaced() {
-    relaxed("--nodes 3 --for 25s --rate 300 --kill-every 0s --replace-every 10s").text();
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn guarantees_hold_during_rolling_restarts() {
-    relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s").text();
-}
-
-/// A busy machine can delay the faults until the load has ended, which makes the run inconclusive.
-#[test]
-#[ignore = "acceptance"]
-fn good_events_outlast_a_broken_instance_and_an_outage() {
-    let faults = "--kill-every 0s --break-every 6s --outage-every 7s --seed 1";
-    let output = relaxed(&format!("--instances 2 --for 13s --rate 60 {faults}")).output().unwrap();
-    let report: Value =
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert_ne!(report["verdict"], "fail", "{report}");
-    assert!(0 < n_faults(&report, &["broken"]) && 0 < n_faults(&report, &["outage"]), "{report}");
+    verify_relaxed("--nodes 3 --for 15s --rate 300 --kill-every 5s --kill leader").text();
 }
 
 #[test]
 #[ignore = "acceptance"]
 fn the_bank_survives_kills_and_a_restore() {
     let flags = "--workload bank --accounts 500 --nodes 3 --for 10s --rate 80 --kill-every 4s";
-    assert_bank_balances(&relaxed(flags).args(["--seed", "1", "--restore"]).json(), 500);
+    assert_bank_balances(&verify_relaxed(flags).args(["--seed", "1", "--restore"]).json(), 500);
 }
 
 /// The ports of its spare instances stay unbound for a long time, so another run could take them.
@@ -178,10 +128,8 @@ mod alone {
         let project = WelcomeProject::new();
         let faults = "--seed 35 --for 12s --kill-every 4s --partition-every 4s --scale-every 5s";
         let mut command =
-            relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
-        let output = command.output().unwrap();
-        let report: Value =
-            serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+            verify_relaxed(&format!("{} {} {faults}", project.flag(), project.deploy_flag()));
+        let report = command.end().json();
         println!("{report}");
         assert_ne!(report["verdict"], "fail");
         for reason in report["inconclusive"].as_array().unwrap() {
@@ -192,5 +140,69 @@ mod alone {
         for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {
             assert!(0 < n_faults(&report, parts), "no fault {parts:?}");
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_demo_settles_on_three_nodes_that_are_killed() {
+        let mut demo = tidings("demo --nodes 3 --port 0 --for 12s --kill-every 4s");
+        assert_demo_settles(demo.envs([RELAXED]));
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_when_nodes_are_suspended() {
+        verify_relaxed("--nodes 3 --for 10s --rate 300 --kill-every 0s --pause-every 3s").text();
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_when_all_nodes_are_killed_at_once() {
+        verify_relaxed("--nodes 3 --for 12s --rate 300 --kill-every 0s --kill-all-every 5s").text();
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_for_the_program_of_a_user() {
+        let flags = "--nodes 3 --for 10s --kill-every 4s --publish";
+        let file = in_repository("services/welcome/verify.toml");
+        verify_relaxed(flags).arg(file).arg("--").arg(example("welcome")).text();
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_while_one_node_grows_to_three() {
+        verify_relaxed("--nodes 1 --grow-to 3 --for 15s --rate 300 --kill-every 0s").text();
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_while_nodes_are_replaced() {
+        verify_relaxed("--nodes 3 --for 25s --rate 300 --kill-every 0s --replace-every 10s").text();
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_during_rolling_restarts() {
+        verify_relaxed("--nodes 3 --for 20s --rate 300 --kill-every 0s --restart-rolling 5s")
+            .text();
+    }
+
+    /// A busy machine can delay the faults until the load has ended, which makes the run inconclusive.
+    #[test]
+    #[ignore = "slow"]
+    fn good_events_outlast_a_broken_instance_and_an_outage() {
+        let faults = "--kill-every 0s --break-every 6s --outage-every 7s --seed 1";
+        let report =
+            verify_relaxed(&format!("--instances 2 --for 13s --rate 60 {faults}")).end().json();
+        assert_ne!(report["verdict"], "fail", "{report}");
+        assert!(
+            0 < n_faults(&report, &["broken"]) && 0 < n_faults(&report, &["outage"]),
+            "{report}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The first service of the README: greets each new user.
+// The first service of the README: greets each new user.
 
 use tidings::prelude::*;
 

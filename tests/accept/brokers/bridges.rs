@@ -29,14 +29,18 @@ fn interrupt(route: &mut Route, node: &mut Node, fault: fn(&mut Route, &mut Node
 fn three_nodes(route: &Route) -> Cluster {
     let cluster = Cluster::new(&[]);
     let settings = cluster.folder.write("bridges.toml", route.bridges());
-    cluster.command("up -n 3 --port 0").env("TIDINGS_CONFIG", settings).text();
+    cluster.up("-n 3").env("TIDINGS_CONFIG", settings).text();
     cluster
 }
 
 #[test]
 #[ignore = "broker"]
 fn nothing_is_lost_when_the_node_is_killed() {
-    let Some(mut route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+    assert_kills_lose_nothing(Kind::chosen());
+}
+
+pub(super) fn assert_kills_lose_nothing(kind: Kind) {
+    let mut route = Route::filled(Broker::any(kind));
     let mut node = Node::serving(&route.bridges());
     let n_kills = interrupt(&mut route, &mut node, |route, node| node.serve(&route.bridges()));
     let n_repeated = route.assert_copied(&node, n_kills * DUPLICATES_PER_FAULT);
@@ -51,10 +55,7 @@ fn nothing_is_lost_when_the_node_is_killed() {
 #[test]
 #[ignore = "broker"]
 fn a_trace_continues_through_bridges() {
-    let Some((broker, collector)) = Broker::any(Kind::chosen()).zip(Collector::start("http"))
-    else {
-        return;
-    };
+    let (broker, collector) = (Broker::any(Kind::chosen()), Collector::start("http"));
     let (mut node, place) = (Node::new(), new_place());
     let settings = bridge("out", &broker.url, "write", &place, "orders")
         + "create = true\n"
@@ -76,7 +77,7 @@ fn a_trace_continues_through_bridges() {
 #[test]
 #[ignore = "broker"]
 fn nothing_is_lost_when_the_broker_is_killed() {
-    let Some(mut route) = Broker::own(Kind::chosen(), "").map(Route::filled) else { return };
+    let mut route = Route::filled(Broker::own(Kind::chosen(), ""));
     let mut node = Node::serving(&route.bridges());
     let n_kills = interrupt(&mut route, &mut node, |route, _| {
         route.broker.crash();
@@ -87,31 +88,12 @@ fn nothing_is_lost_when_the_broker_is_killed() {
 
 #[test]
 #[ignore = "broker"]
-fn bridges_continue_soon_after_the_broker_was_away() {
-    let Some(mut route) = Broker::own(Kind::chosen(), "").map(Route::filled) else { return };
-    let mut node = Node::serving(&route.bridges());
-    route.wait_for_progress(&node, n_read);
-    route.broker.crash();
-    // The events that wait for the broker must not be blamed for these crashes.
-    for _ in 0..4 {
-        sleep(secs(2));
-        node.serve(&route.bridges());
-    }
-    sleep(sized(secs(12), secs(45)));
-    route.broker.start();
-    let began = Instant::now();
-    route.wait_for_progress(&node, n_read);
-    if n_written(&node) < n_read(&node) {
-        route.wait_for_progress(&node, n_written);
-    }
-    assert!(began.elapsed() <= secs(15), "{:?}", began.elapsed());
-    route.assert_copied(&node, DUPLICATES_PER_FAULT);
+fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
+    assert_refusals_delay_nothing(Kind::chosen());
 }
 
-#[test]
-#[ignore = "broker"]
-fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
-    let Some(route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+pub(super) fn assert_refusals_delay_nothing(kind: Kind) {
+    let route = Route::filled(Broker::any(kind));
     route.broker.load("large", &route.source, 3).text();
     let nowhere = bridge("nowhere", &route.broker.url, "write", "NOWHERE", "orders");
     let node = Node::serving(&(route.bridges() + &nowhere));
@@ -123,7 +105,7 @@ fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
 #[test]
 #[ignore = "broker"]
 fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages() {
-    let Some(broker) = Broker::any(Kind::chosen()) else { return };
+    let broker = Broker::any(Kind::chosen());
     let place = new_place();
     broker.fill(&place, 0);
     let out = bridge("out", &broker.url, "write", &place, "unchecked");
@@ -146,6 +128,38 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     assert!(whole["data"]["grams"] == heavy);
 }
 
+#[test]
+#[ignore = "broker"]
+fn a_new_group_reads_the_messages_that_another_group_has_acknowledged() {
+    let broker = Broker::any(Kind::chosen_with_log());
+    let route = Route::filled_with(broker, 20_000);
+    let mut node = Node::serving(&route.bridge_in());
+    route.wait_for_progress(&node, n_read);
+    node.stop();
+    fs::remove_dir_all(&node.data).unwrap();
+    node.serve(&(route.bridge_in() + "group = \"tidings-test-replay\"\n" + &route.bridge_out()));
+    route.assert_copied(&node, 0);
+}
+
+#[test]
+#[ignore = "broker"]
+fn bridges_report_a_wrong_password_and_work_over_tls_with_the_right_one() {
+    let has_tls = Kind::chosen() != Kind::Kafka || cfg!(feature = "kafka-tls");
+    assert!(has_tls, "this test needs `--features tidings-cli/kafka-tls`");
+    let (broker, tls_url, access) = Broker::protected(Kind::chosen());
+    let route = Route::filled(broker);
+    let with_password = |password| {
+        let bridges = [route.bridge_in(), route.bridge_out()];
+        let bridges = bridges.map(|it| format!("{it}{access}password = {password:?}\n"));
+        bridges.concat().replace(&route.broker.url, &tls_url)
+    };
+    let mut node = Node::serving(&with_password("wrong"));
+    wait_until(PATIENCE, || node.run("bridge show in")["last_error"].is_string());
+    node.stop();
+    node.serve(&with_password("guest"));
+    route.assert_copied(&node, 0);
+}
+
 mod alone {
     use super::*;
 
@@ -153,7 +167,7 @@ mod alone {
     #[test]
     #[ignore = "broker"]
     fn another_node_takes_over_the_bridges_of_a_node_that_fails() {
-        let Some(route) = Broker::any(Kind::chosen()).map(Route::new) else { return };
+        let route = Route::new(Broker::any(Kind::chosen()));
         // Kafka notices a crash after `session.timeout.ms`.
         let takeover_max = secs(if route.broker.kind == Kind::Kafka { 11 } else { 4 });
         let (cluster, suspension) = (three_nodes(&route), sized(secs(4), secs(10)));
@@ -181,55 +195,35 @@ mod alone {
         assert!(feeder.wait(secs(300)).success());
         route.assert_copied(&cluster, 6 * DUPLICATES_PER_FAULT);
     }
-}
-
-mod manual {
-    use super::*;
 
     #[test]
     #[ignore = "broker"]
-    fn a_new_group_reads_the_messages_that_another_group_has_acknowledged() {
-        let (replays, _) = Kind::chosen().replays_and_deduplicates();
-        if !replays {
-            return skip("this broker does not replay");
-        }
-        let Some(broker) = Broker::any(Kind::chosen()) else { return };
-        let route = Route::filled_with(broker, 20_000);
-        let mut node = Node::serving(&route.bridge_in());
+    fn bridges_continue_soon_after_the_broker_was_away() {
+        let mut route = Route::filled(Broker::own(Kind::chosen(), ""));
+        let mut node = Node::serving(&route.bridges());
         route.wait_for_progress(&node, n_read);
-        node.stop();
-        fs::remove_dir_all(&node.data).unwrap();
-        node.serve(
-            &(route.bridge_in() + "group = \"tidings-test-replay\"\n" + &route.bridge_out()),
-        );
-        route.assert_copied(&node, 0);
-    }
-
-    #[test]
-    #[ignore = "broker"]
-    fn bridges_report_a_wrong_password_and_work_over_tls_with_the_right_one() {
-        if Kind::chosen() == Kind::Kafka && std::env::var_os("ACCEPT_KAFKA_TLS").is_none() {
-            return skip("it needs the feature kafka-tls, and ACCEPT_KAFKA_TLS");
+        route.broker.crash();
+        // The events that wait for the broker must not be blamed for these crashes.
+        for _ in 0..4 {
+            sleep(secs(2));
+            node.serve(&route.bridges());
         }
-        let Some((broker, tls_url, access)) = Broker::protected(Kind::chosen()) else { return };
-        let route = Route::filled(broker);
-        let with_password = |password| {
-            let bridges = [route.bridge_in(), route.bridge_out()];
-            let bridges = bridges.map(|it| format!("{it}{access}password = {password:?}\n"));
-            bridges.concat().replace(&route.broker.url, &tls_url)
-        };
-        let mut node = Node::serving(&with_password("wrong"));
-        wait_until(PATIENCE, || node.run("bridge show in")["last_error"].is_string());
-        node.stop();
-        node.serve(&with_password("guest"));
-        route.assert_copied(&node, 0);
+        sleep(sized(secs(12), secs(45)));
+        route.broker.start();
+        let began = Instant::now();
+        route.wait_for_progress(&node, n_read);
+        if n_written(&node) < n_read(&node) {
+            route.wait_for_progress(&node, n_written);
+        }
+        assert!(began.elapsed() <= secs(15), "{:?}", began.elapsed());
+        route.assert_copied(&node, DUPLICATES_PER_FAULT);
     }
 
     /// Each of three nodes is stopped twice while many messages wait, as for an update.
     #[test]
     #[ignore = "broker"]
     fn nothing_is_lost_in_rolling_restarts() {
-        let Some(route) = Broker::any(Kind::chosen()).map(Route::filled) else { return };
+        let route = Route::filled(Broker::any(Kind::chosen()));
         let cluster = three_nodes(&route);
         for node in NODES.repeat(2) {
             signal(cluster.pid(node), Signal::TERM);
@@ -238,16 +232,17 @@ mod manual {
         }
         route.assert_copied(&cluster, 6 * DUPLICATES_PER_FAULT);
     }
+}
+
+mod release {
+    use super::*;
 
     /// The broker's own client reads as its documentation advises, and writes the same headers. The
     /// median of three rounds counts: a round can take less than a second, and a new JVM is slow.
     #[test]
     #[ignore = "broker"]
     fn bridges_keep_up_with_the_client_of_the_broker() {
-        if !is_full_size() {
-            return skip("it needs ACCEPT_FULL");
-        }
-        let Some(mut route) = Broker::any(Kind::chosen()).map(Route::new) else { return };
+        let mut route = Route { n_messages: 300_000, ..Route::new(Broker::any(Kind::chosen())) };
         let rounds = [(); 3].map(|()| {
             let (mut node, n_messages) = (Node::new(), route.n_messages);
             let mut renew = || {

@@ -19,8 +19,8 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 struct JetStream(Broker);
 
 impl JetStream {
-    fn start(settings: &str) -> Option<Self> {
-        Broker::own(Kind::Nats, settings).map(Self)
+    fn start(settings: &str) -> Self {
+        Self(Broker::own(Kind::Nats, settings))
     }
 
     /// Creates a stream for the subjects that begin with its name.
@@ -91,7 +91,7 @@ fn request(broker: &Broker, subject: &str, headers: &[&str], payload: &str) -> V
 #[test]
 #[ignore = "broker"]
 fn different_events_with_equal_ids_are_kept_apart() {
-    let Some(nats) = JetStream::start("") else { return };
+    let nats = JetStream::start("");
     for stream in ["in1", "in2", "uuid", "slash", "plain"] {
         nats.create(stream, json!({}));
     }
@@ -124,7 +124,7 @@ fn different_events_with_equal_ids_are_kept_apart() {
 #[test]
 #[ignore = "broker"]
 fn schedules_are_not_events_and_are_never_consumed() {
-    let Some(nats) = JetStream::start("") else { return };
+    let nats = JetStream::start("");
     nats.create("once", json!({ "allow_msg_schedules": true }));
     nats.create("often", json!({ "allow_msg_schedules": true }));
     nats.create("queue", json!({ "allow_msg_schedules": true, "retention": "workqueue" }));
@@ -160,7 +160,7 @@ fn schedules_are_not_events_and_are_never_consumed() {
 #[test]
 #[ignore = "broker"]
 fn a_topic_at_the_broker_can_have_schedules_and_consumer_limits() {
-    let Some(nats) = JetStream::start("") else { return };
+    let nats = JetStream::start("");
     let limits = json!({ "max_ack_pending": 50, "inactive_threshold": 600 * NANOS_PER_SECOND });
     nats.create("users", json!({ "allow_msg_schedules": true, "consumer_limits": limits }));
     nats.schedule("users", "plan", &[FAR_SCHEDULE]);
@@ -179,7 +179,7 @@ fn a_topic_at_the_broker_can_have_schedules_and_consumer_limits() {
 #[ignore = "broker"]
 fn a_reader_adapts_to_the_limits_of_its_source_or_reports_them() {
     let limits = "jetstream { limits { max_ack_pending: 200, max_request_batch: 100 } }";
-    let Some(nats) = JetStream::start(limits) else { return };
+    let nats = JetStream::start(limits);
     let brief = json!({ "consumer_limits": { "inactive_threshold": 2 * NANOS_PER_SECOND } });
     for (stream, settings, n_messages) in [
         ("few", json!({ "consumer_limits": { "max_ack_pending": 10 } }), 300),
@@ -218,7 +218,7 @@ fn a_writer_reports_the_limits_of_its_target() {
             { user: writer, password: writer, permissions: { publish: "hidden.>" } }
         ] }
         no_auth_user: all"#;
-    let Some(nats) = JetStream::start(SERVER) else { return };
+    let nats = JetStream::start(SERVER);
     for stream in ["plain", "line", "denied", "hidden"] {
         nats.create(stream, json!({}));
     }
@@ -278,7 +278,7 @@ fn a_writer_reports_the_limits_of_its_target() {
 #[test]
 #[ignore = "broker"]
 fn a_work_queue_is_emptied_also_of_messages_that_cannot_become_events() {
-    let Some(nats) = JetStream::start("") else { return };
+    let nats = JetStream::start("");
     nats.create("queue", json!({ "retention": "workqueue", "first_seq": 5_000 }));
     nats.publish("queue.k", &["ce-id: "]);
     nats.publish("queue.k", &["no header"]);
@@ -291,32 +291,28 @@ fn a_work_queue_is_emptied_also_of_messages_that_cannot_become_events() {
     node.status_shows(&["bridge.queue.refused"]);
 }
 
-mod manual {
-    use super::*;
+/// A suspended reader wakes up with old messages.
+#[test]
+#[ignore = "broker"]
+fn a_reader_that_wakes_up_does_not_reset_the_consumer_that_another_has_taken_over() {
+    let broker = Broker::own(Kind::Nats, "");
+    let route = Route::filled_with(broker, 0);
+    let consumer = format!("$JS.API.CONSUMER.INFO.{}.tidings-in", route.source);
+    let n_delivered_since_reset =
+        || number(&request(&route.broker, &consumer, &[], "")["delivered"]["consumer_seq"]);
+    let mut suspended = Node::serving(&route.bridge_in());
+    becomes(secs(180), Some(json!(0)), || lag(&suspended));
+    signal(suspended.process().pid(), Signal::STOP);
+    route.broker.fill(&route.source, 100);
+    assert_ne!(n_delivered_since_reset(), 0);
 
-    /// A suspended reader wakes up with old messages.
-    #[test]
-    #[ignore = "broker"]
-    fn a_reader_that_wakes_up_does_not_reset_the_consumer_that_another_has_taken_over() {
-        let Some(broker) = Broker::own(Kind::Nats, "") else { return };
-        let route = Route::filled_with(broker, 0);
-        let consumer = format!("$JS.API.CONSUMER.INFO.{}.tidings-in", route.source);
-        let n_delivered_since_reset =
-            || number(&request(&route.broker, &consumer, &[], "")["delivered"]["consumer_seq"]);
-        let mut suspended = Node::serving(&route.bridge_in());
-        becomes(secs(180), Some(json!(0)), || lag(&suspended));
-        signal(suspended.process().pid(), Signal::STOP);
-        route.broker.fill(&route.source, 100);
-        assert_ne!(n_delivered_since_reset(), 0);
-
-        let other = Node::serving(&route.bridge_in());
-        wait_until(secs(180), || 100 <= n_read(&other));
-        let before = n_delivered_since_reset();
-        signal(suspended.process().pid(), Signal::CONT);
-        // A reader shows a lag of null once it knows that another reader is pinned.
-        becomes(secs(180), Some(Value::Null), || lag(&suspended));
-        route.broker.fill(&route.source, 100);
-        wait_until(secs(180), || 200 <= n_read(&other));
-        assert_eq!(n_delivered_since_reset(), before + 100);
-    }
+    let other = Node::serving(&route.bridge_in());
+    wait_until(secs(180), || 100 <= n_read(&other));
+    let before = n_delivered_since_reset();
+    signal(suspended.process().pid(), Signal::CONT);
+    // A reader shows a lag of null once it knows that another reader is pinned.
+    becomes(secs(180), Some(Value::Null), || lag(&suspended));
+    route.broker.fill(&route.source, 100);
+    wait_until(secs(180), || 200 <= n_read(&other));
+    assert_eq!(n_delivered_since_reset(), before + 100);
 }

@@ -3,34 +3,33 @@
 //! Another program's part is played by the Python client pika. Unlike the client of the bridges, it
 //! can send texts that are not UTF-8.
 
-use std::process::Command;
 use std::thread::sleep;
 
 use serde_json::json;
 
+use crate::brokers::bridges::{assert_kills_lose_nothing, assert_refusals_delay_nothing};
 use crate::brokers::route::*;
 use crate::brokers::server::{Broker, Kind};
 use crate::harness::*;
-
-/// Whether pika is installed. If it is not, the current test is reported as skipped.
-fn has_pika() -> bool {
-    let is_there = Command::new("sh").args(["-c", "python3 -c 'import pika'"]).try_text().is_ok();
-    if !is_there {
-        skip("the Python package pika is not installed");
-    }
-    is_there
-}
 
 /// Runs lines of Python that have a `channel` to the broker, and returns their output.
 #[track_caller]
 fn with_channel(broker: &Broker, lines: &[&str]) -> String {
     let connect = "channel = pika.BlockingConnection(pika.URLParameters(sys.argv[1])).channel()";
     let program = format!("import pika, sys\n{connect}\n{}", lines.join("\n"));
-    Command::new("python3").args(["-c", &program, &broker.url]).text()
+    python("pika").args(["-c", &program, &broker.url]).text()
 }
 
-fn broker_with_pika() -> Option<Broker> {
-    has_pika().then(|| Broker::any(Kind::RabbitMq))?
+#[test]
+#[ignore = "broker"]
+fn nothing_is_lost_when_the_node_is_killed() {
+    assert_kills_lose_nothing(Kind::RabbitMq);
+}
+
+#[test]
+#[ignore = "broker"]
+fn oversized_messages_and_a_missing_target_do_not_delay_other_messages() {
+    assert_refusals_delay_nothing(Kind::RabbitMq);
 }
 
 /// RabbitMQ closes the channel for a message that it will never take.
@@ -38,9 +37,7 @@ fn broker_with_pika() -> Option<Broker> {
 #[ignore = "broker"]
 fn only_the_events_that_the_broker_never_takes_become_dead_letters() {
     let limits = "max_message_size = 65536\nframe_max = 8192\n";
-    let Some(Some(broker)) = has_pika().then(|| Broker::own(Kind::RabbitMq, limits)) else {
-        return;
-    };
+    let broker = Broker::own(Kind::RabbitMq, limits);
     // "unbound" is as after a crash between the creation of an exchange and its binding, and
     // "chosen" is as an operator would bind a queue.
     with_channel(
@@ -97,7 +94,7 @@ fn only_the_events_that_the_broker_never_takes_become_dead_letters() {
 #[test]
 #[ignore = "broker"]
 fn later_events_of_a_key_do_not_overtake_the_events_that_were_returned() {
-    let Some(broker) = broker_with_pika() else { return };
+    let broker = Broker::any(Kind::RabbitMq);
     let route = Route::filled_with(broker, 20_000);
     let mut node = Node::serving(&route.bridge_in());
     wait_until(secs(180), || route.n_messages <= n_read(&node));
@@ -119,58 +116,56 @@ fn later_events_of_a_key_do_not_overtake_the_events_that_were_returned() {
     route.assert_copied(&node, DUPLICATES_PER_FAULT);
 }
 
-mod manual {
-    use super::*;
+/// The client of the bridges ends its connection if a text is not UTF-8. The queue drops a message
+/// that has returned 20 times.
+#[test]
+#[ignore = "broker"]
+fn an_unreadable_message_costs_no_other_message() {
+    let route = Route::new(Broker::any(Kind::RabbitMq));
+    route.broker.fill(&route.source, 0);
+    let unreadable = r"pika.BasicProperties(content_type=b'\xff')";
+    let publish = format!("channel.basic_publish('{}', '', b'', {unreadable})", route.source);
+    with_channel(&route.broker, &["channel.confirm_delivery()", &publish]);
+    route.broker.fill(&route.source, route.n_messages);
+    route.assert_copied(&Node::serving(&route.bridges()), DUPLICATES_PER_FAULT);
+}
 
-    /// The client of the bridges ends its connection if a text is not UTF-8. The queue drops a message
-    /// that has returned 20 times.
-    #[test]
-    #[ignore = "broker"]
-    fn an_unreadable_message_costs_no_other_message() {
-        let Some(route) = broker_with_pika().map(Route::new) else { return };
-        route.broker.fill(&route.source, 0);
-        let unreadable = r"pika.BasicProperties(content_type=b'\xff')";
-        let publish = format!("channel.basic_publish('{}', '', b'', {unreadable})", route.source);
-        with_channel(&route.broker, &["channel.confirm_delivery()", &publish]);
-        route.broker.fill(&route.source, route.n_messages);
-        route.assert_copied(&Node::serving(&route.bridges()), DUPLICATES_PER_FAULT);
-    }
+/// RabbitMQ returns messages for which no queue is bound, and rejects messages for a full queue.
+#[test]
+#[ignore = "broker"]
+fn events_that_the_broker_does_not_store_do_not_count_as_copied() {
+    let broker = Broker::any(Kind::RabbitMq);
+    let route = Route::filled_with(broker, 20_000);
+    with_channel(
+        &route.broker,
+        &[
+            &format!("out, full = '{0}', '{0}-full'", route.target),
+            "channel.exchange_declare(out, 'topic', durable=True)",
+            "limit = {'x-max-length': 0, 'x-overflow': 'reject-publish'}",
+            "channel.queue_declare(full, durable=True, arguments=limit)",
+            "for key in range(0, 500, 2): channel.queue_bind(full, out, f'k{key}')",
+        ],
+    );
+    let node = Node::serving(&route.bridges());
+    route.wait_for_progress(&node, n_read);
+    wait_until(PATIENCE, || node.run("bridge show out")["last_error"].is_string());
+    // No later attempt may count an event either.
+    sleep(secs(5));
+    let bridge = node.run("bridge show out");
+    assert!(bridge["copied"] == 0 && bridge["last_error"].is_string(), "{bridge}");
+}
 
-    /// RabbitMQ returns messages for which no queue is bound, and rejects messages for a full queue.
-    #[test]
-    #[ignore = "broker"]
-    fn events_that_the_broker_does_not_store_do_not_count_as_copied() {
-        let Some(broker) = broker_with_pika() else { return };
-        let route = Route::filled_with(broker, 20_000);
-        with_channel(
-            &route.broker,
-            &[
-                &format!("out, full = '{0}', '{0}-full'", route.target),
-                "channel.exchange_declare(out, 'topic', durable=True)",
-                "limit = {'x-max-length': 0, 'x-overflow': 'reject-publish'}",
-                "channel.queue_declare(full, durable=True, arguments=limit)",
-                "for key in range(0, 500, 2): channel.queue_bind(full, out, f'k{key}')",
-            ],
-        );
-        let node = Node::serving(&route.bridges());
-        route.wait_for_progress(&node, n_read);
-        sleep(secs(5));
-        let bridge = node.run("bridge show out");
-        assert!(bridge["copied"] == 0 && bridge["last_error"].is_string(), "{bridge}");
-    }
-
-    /// A queue that recovers answers only after the bridge has given up. That subscription must not
-    /// stay the active subscription.
-    #[test]
-    #[ignore = "broker"]
-    fn a_queue_that_answers_late_is_read() {
-        let Some(broker) = Broker::own(Kind::RabbitMq, "") else { return };
-        let route = Route::filled_with(broker, 20_000);
-        route.broker.evaluate(&format!("sys:suspend('%2F_{}').", route.source));
-        let node = Node::serving(&route.bridges());
-        sleep(secs(12));
-        route.broker.evaluate(&format!("sys:resume('%2F_{}').", route.source));
-        route.wait_for_progress(&node, n_read);
-        route.assert_copied(&node, DUPLICATES_PER_FAULT);
-    }
+/// A queue that recovers answers only after the bridge has given up. That subscription must not
+/// stay the active subscription.
+#[test]
+#[ignore = "broker"]
+fn a_queue_that_answers_late_is_read() {
+    let broker = Broker::own(Kind::RabbitMq, "");
+    let route = Route::filled_with(broker, 20_000);
+    route.broker.evaluate(&format!("sys:suspend('%2F_{}').", route.source));
+    let node = Node::serving(&route.bridges());
+    sleep(secs(12));
+    route.broker.evaluate(&format!("sys:resume('%2F_{}').", route.source));
+    route.wait_for_progress(&node, n_read);
+    route.assert_copied(&node, DUPLICATES_PER_FAULT);
 }

@@ -1,10 +1,8 @@
 //! A message that goes in and out again through bridges is the same message to its real reader.
 
-use std::process::Command;
-
 use crate::brokers::route::*;
 use crate::brokers::server::{Broker, Kind};
-use crate::clients::{check_with, has_clients};
+use crate::clients::check_with;
 use crate::harness::*;
 
 /// The bridges from `source` to the topic `orders`, and from there to `target`.
@@ -16,23 +14,18 @@ fn bridges(url: &str, further_lines: &str) -> String {
 #[test]
 #[ignore = "broker"]
 fn through_nats() {
-    let Some(Some(broker)) = has_clients("nats").then(|| Broker::own(Kind::Nats, "")) else {
-        return;
-    };
+    let broker = Broker::own(Kind::Nats, "");
     let node = Node::serving(&bridges(&broker.url, "create = true\n"));
     node.bridge_becomes("in", serde_json::json!({ "state": "running" }));
-    check_with("over_nats.py", &broker.url);
+    check_with("over_nats.py", "nats-py", &broker.url);
 }
 
 #[test]
 #[ignore = "broker"]
 fn through_rabbitmq() {
-    let Some(Some(broker)) = has_clients("pika, celery").then(|| Broker::own(Kind::RabbitMq, ""))
-    else {
-        return;
-    };
+    let broker = Broker::own(Kind::RabbitMq, "");
     let _node = Node::serving(&bridges(&broker.url, ""));
-    check_with("over_rabbitmq.py", &broker.url);
+    check_with("over_rabbitmq.py", "pika celery", &broker.url);
 }
 
 /// The broker is the mock cluster of librdkafka, whichever broker `ACCEPT_BROKER` names.
@@ -44,14 +37,11 @@ client = confluent_kafka.Producer({'test.mock.num.brokers': 1})
 for topic in ('source', 'target'): (broker,) = client.list_topics(topic, 20).brokers.values()
 print(f'listening at {broker.host}:{broker.port}', flush=True)
 signal.pause()";
-    if !has_clients("confluent_kafka") {
-        return;
-    }
-    let (folder, mut python) = (Folder::new(), Command::new("python3"));
+    let (folder, mut python) = (Folder::new(), python("confluent-kafka"));
     python.args(["-c", MOCK_CLUSTER]);
     let cluster = Process::start(python, folder.join("kafka.log"));
     wait_until(PATIENCE, || cluster.log().contains("listening at "));
     let address = line_after(&cluster.log(), "listening at ").to_owned();
     let _node = Node::serving(&bridges(&format!("kafka://{address}"), ""));
-    check_with("over_kafka.py", &address);
+    check_with("over_kafka.py", "confluent-kafka", &address);
 }

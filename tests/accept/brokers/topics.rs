@@ -9,13 +9,8 @@ use crate::brokers::server::{Broker, Kind, new_place};
 use crate::harness::*;
 use crate::verify::verify;
 
-/// The chosen broker, if it can store topics.
-fn broker() -> Option<Broker> {
-    if Kind::chosen() == Kind::RabbitMq {
-        skip("RabbitMQ cannot store topics");
-        return None;
-    }
-    Broker::any(Kind::chosen())
+fn broker() -> Broker {
+    Broker::any(Kind::chosen_with_log())
 }
 
 /// Three processes share the events. A process that is killed loses its data.
@@ -32,14 +27,14 @@ mod alone {
     #[test]
     #[ignore = "broker"]
     fn guarantees_hold_when_processes_are_killed() {
-        let Some(broker) = broker() else { return };
+        let broker = broker();
         verify_at(&broker, sized("--kill-every 6s", "--kill-every 10s"));
     }
 
     #[test]
     #[ignore = "broker"]
     fn guarantees_hold_when_processes_are_suspended() {
-        let Some(broker) = broker() else { return };
+        let broker = broker();
         let pauses = sized("--pause-every 14s", "--pause-every 15s");
         verify_at(&broker, pauses);
         // No other process takes over the partitions that the only process has lost. With NATS, that
@@ -53,10 +48,7 @@ mod alone {
     #[test]
     #[ignore = "broker"]
     fn guarantees_hold_in_a_stream_that_another_program_has_created() {
-        if Kind::chosen() != Kind::Nats {
-            return skip("only NATS has streams without partitions");
-        }
-        let (Some(broker), stream) = (broker(), new_place()) else { return };
+        let (broker, stream) = (Broker::any(Kind::Nats), new_place());
         broker.fill(&stream, 0);
         verify_at(&broker, &format!("--topic {stream} --kill-every {}", sized("6s", "10s")));
     }
@@ -66,7 +58,7 @@ mod alone {
     fn two_processes_with_the_example_services_share_the_mails_and_both_count() {
         const N_USERS: usize = 1_000;
         const N_CLIENTS: usize = 8;
-        let Some(broker) = broker() else { return };
+        let broker = broker();
         let topics = [format!("users={}", new_place()), format!("mail={}", new_place())];
         let settings =
             format!("[broker]\nurl = {:?}\ntopics = {topics:?}\npartitions = 12", broker.url);
@@ -94,7 +86,7 @@ mod alone {
     #[test]
     #[ignore = "broker"]
     fn processes_that_start_and_stop_gracefully_repeat_no_event() {
-        let Some(broker) = broker() else { return };
+        let broker = broker();
         // At the rate of the other tests, a debug build uses up two cores. The backlog of the hot key then
         // grows beyond the time that a hand-over may take.
         let load =

@@ -1,42 +1,56 @@
 //! The `tidings` command, used as scripts use it: with its exit code and its JSON output.
 
-use std::env::var_os;
 use std::fmt::Display;
 use std::io::Write;
-use std::path::{Path, PathBuf, absolute};
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-/// The binary under test.
-pub(crate) fn binary() -> PathBuf {
-    let built = Path::new(env!("CARGO_BIN_EXE_test-node")).with_file_name("tidings");
-    absolute(var_os("ACCEPT_BINARY").map_or(built, PathBuf::from)).unwrap()
-}
-
-/// Another program of the same build.
-pub(crate) fn program_beside_binary(name: &str) -> PathBuf {
-    let path = binary().with_file_name(name);
-    assert!(path.exists(), "{} is not built; see the justfile", path.display());
-    path
-}
-
-/// The binary under test with these arguments, which are separated by spaces.
-pub(crate) fn tidings(words: &str) -> Command {
-    let mut command = Command::new(binary());
-    command.args(words.split_whitespace());
-    command
-}
+use crate::harness::{eventually, secs, tidings};
 
 #[track_caller]
 pub(crate) fn number(value: &Value) -> u64 {
     value.as_u64().unwrap_or_else(|| panic!("{value} is not a whole number"))
 }
 
+/// The exit code and the output of a command.
+#[derive(Debug)]
+pub(crate) struct Ended {
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl Ended {
+    /// The standard output, which must be one value.
+    #[track_caller]
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+    }
+}
+
 /// Runs a command to its end.
 pub(crate) trait Run {
+    /// Accepts any exit code.
+    fn end(&mut self) -> Ended;
+
     /// Returns the standard output, or everything that is known about the failure.
     fn try_text(&mut self) -> Result<String, String>;
+
+    #[track_caller]
+    fn exits_with(&mut self, code: i32) -> Ended {
+        let ended = self.end();
+        assert_eq!(ended.code, Some(code), "{}{}", ended.stdout, ended.stderr);
+        ended
+    }
+
+    /// The standard error of a command that must fail.
+    #[track_caller]
+    fn error(&mut self) -> String {
+        let ended = self.end();
+        assert_ne!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
+        ended.stderr
+    }
 
     #[track_caller]
     fn text(&mut self) -> String {
@@ -54,6 +68,13 @@ pub(crate) trait Run {
 }
 
 impl Run for Command {
+    fn end(&mut self) -> Ended {
+        let output = self.output().unwrap_or_else(|error| panic!("{self:?}: {error}"));
+        let [stdout, stderr] =
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        Ended { code: output.status.code(), stdout, stderr }
+    }
+
     fn try_text(&mut self) -> Result<String, String> {
         let output = self.output().unwrap_or_else(|error| panic!("{self:?}: {error}"));
         result_of(self, &output)
@@ -76,6 +97,22 @@ fn last_json(text: &str) -> Value {
 pub(crate) trait Cli {
     /// The command with these arguments, set up so that it finds the nodes.
     fn command(&self, words: &str) -> Command;
+
+    /// The output for people of a command that must succeed.
+    #[track_caller]
+    fn printed(&self, words: &str) -> String {
+        self.command(words).text()
+    }
+
+    /// Repeats a command until its output or its error has this part, and returns both with single spaces.
+    #[track_caller]
+    fn wait_for_text(&self, words: &str, part: &str) -> String {
+        eventually(secs(60), || {
+            let Ended { stdout, stderr, .. } = self.command(words).end();
+            let text = (stdout + &stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+            if text.contains(part) { Ok(text) } else { Err(text) }
+        })
+    }
 
     fn try_run(&self, words: &str) -> Result<Value, String> {
         Ok(last_json(&self.command(&format!("-o json {words}")).try_text()?))
@@ -131,8 +168,7 @@ pub(crate) trait Cli {
 
     /// The output of `tidings status`, also if the node is not healthy. It is null without an answer.
     fn status(&self) -> Value {
-        let output = self.command("-o json status").output().unwrap();
-        last_json(&String::from_utf8_lossy(&output.stdout))
+        last_json(&self.command("-o json status").end().stdout)
     }
 
     /// Whether `tidings status` reports that a node is down.

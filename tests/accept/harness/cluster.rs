@@ -4,41 +4,51 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::Value;
+use tidings_client::Connection;
 
-use crate::harness::{Cli, Folder, Run, Servers, eventually, node, number, secs, tidings};
+use crate::harness::ports::Ports;
+use crate::harness::{
+    Cli, Folder, RUNTIME, Run, Servers, eventually, node, number, secs, test_node, through, tidings,
+};
 
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
-/// Three nodes and their load share the cores of one machine, so most tests relax the timeouts.
-pub(crate) const RELAXED: (&str, &str) = ("TIDINGS_REPLICA__TIMEOUTS", "relaxed");
 
 /// Commands run in the cluster's folder, where they find the nodes without further flags.
 pub(crate) struct Cluster {
     variables: Vec<(&'static str, &'static str)>,
+    ports: Ports,
     pub(crate) folder: Folder,
 }
 
 impl Cluster {
     /// A cluster that has no nodes yet. All its commands get these variables.
     pub(crate) fn new(variables: &[(&'static str, &'static str)]) -> Self {
-        Self { variables: variables.to_vec(), folder: Folder::new() }
+        Self { variables: variables.to_vec(), ports: Ports::for_cluster(), folder: Folder::new() }
     }
 
     /// Three running nodes with the topic `t`.
     #[track_caller]
     pub(crate) fn started(variables: &[(&'static str, &'static str)]) -> Self {
         let cluster = Self::new(variables);
-        cluster.run("up -n 3 --port 0");
+        cluster.up("-n 3").text();
         cluster.run("topic create t");
         cluster
     }
 
-    /// Three running nodes with services of `test_node.rs`, whose journals are in the cluster's folder.
+    /// Three running nodes with services of `test_node/`, whose journals are in the cluster's folder.
     #[track_caller]
-    pub(crate) fn of_test_nodes(services: &str) -> Self {
-        let cluster = Self::new(&[]);
-        let node = node::test_node(services, cluster.folder.path());
-        cluster.command("up -n 3 --port 0 --").arg(node.get_program()).args(node.get_args()).text();
+    pub(crate) fn of_test_nodes(
+        services: &str,
+        variables: &[(&'static str, &'static str)],
+    ) -> Self {
+        let cluster = Self::new(variables);
+        through(cluster.up("-n 3 --"), &test_node(services, cluster.folder.path())).text();
         cluster
+    }
+
+    /// The command that creates the nodes, on ports that no other test gets.
+    pub(crate) fn up(&self, flags: &str) -> Command {
+        self.command(&format!("up --port {} {flags}", self.ports.first))
     }
 
     /// A file in the directory of a node, such as `node.toml`, `log.txt` or `data`.
@@ -55,7 +65,7 @@ impl Cluster {
 
     /// Talks only to these nodes, and asks them in this order.
     pub(crate) fn at(&self, nodes: &[&str]) -> Servers {
-        Servers(nodes.iter().map(|node| text(&self.process_of(node)["url"])).collect())
+        Servers(nodes.iter().map(|node| self.url(node)).collect())
     }
 
     #[track_caller]
@@ -63,9 +73,22 @@ impl Cluster {
         number(&self.process_of(node)["pid"])
     }
 
+    pub(crate) fn url(&self, node: &str) -> String {
+        text(&self.process_of(node)["url"])
+    }
+
     pub(crate) fn port(&self, node: &str) -> u16 {
-        let url = text(&self.process_of(node)["url"]);
-        url.rsplit(':').next().unwrap().parse().unwrap()
+        self.url(node).rsplit(':').next().unwrap().parse().unwrap()
+    }
+
+    /// Waits until the metrics of a node have this line. A busy node keeps its old gauges.
+    #[track_caller]
+    pub(crate) fn wait_for_metric(&self, node: &str, line: &str) {
+        let mut connection = Connection::local(self.port(node));
+        eventually(secs(30), || {
+            let body = RUNTIME.block_on(connection.get("/metrics")).unwrap().body;
+            if String::from_utf8_lossy(&body).contains(line) { Ok(()) } else { Err(body) }
+        });
     }
 
     pub(crate) fn is_ready(&self, node: &str) -> bool {

@@ -1,10 +1,8 @@
-//! An OpenTelemetry collector that decodes spans with the official classes: `pip install opentelemetry-proto`.
-
-use std::process::Command;
+//! An OpenTelemetry collector that decodes spans with the official classes.
 
 use serde_json::Value;
 
-use crate::harness::{Folder, Process, Run, becomes, free_port, secs, skip};
+use crate::harness::{Folder, Process, becomes, free_port, in_repository, python, secs};
 
 pub(crate) struct Collector {
     process: Process,
@@ -14,16 +12,11 @@ pub(crate) struct Collector {
 }
 
 impl Collector {
-    /// `scheme` is `http` or `https`. Without the classes, the test is skipped.
-    pub(crate) fn start(scheme: &str) -> Option<Self> {
-        let has_classes =
-            Command::new("sh").args(["-c", "python3 -c 'import opentelemetry.proto'"]).try_text();
-        if has_classes.is_err() {
-            skip("opentelemetry-proto is not installed");
-            return None;
-        }
-        let (folder, port, mut command) = (Folder::new(), free_port(), Command::new("python3"));
-        command.args(["tests/accept/harness/collector.py", &port.to_string()]);
+    /// `scheme` is `http` or `https`.
+    pub(crate) fn start(scheme: &str) -> Self {
+        let (folder, port, mut command) =
+            (Folder::new(), free_port(), python("opentelemetry-proto"));
+        command.arg(in_repository("tests/accept/harness/collector.py")).arg(port.to_string());
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://127.0.0.1:{port}")),
             ("OTEL_BSP_SCHEDULE_DELAY", "100".to_owned()),
@@ -39,7 +32,7 @@ impl Collector {
         let mut process = Process::start(command, folder.join("collector.log"));
         let log = folder.join("collector.log");
         process.wait_until(secs(60), || super::text_of(&log).contains("listening"));
-        Some(Self { process, variables, _folder: folder })
+        Self { process, variables, _folder: folder }
     }
 
     pub(crate) fn spans(&self) -> Vec<Value> {

@@ -7,21 +7,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::harness::{Folder, Process, Run, secs, skip, text_of};
+use crate::harness::{Folder, Process, Run, secs, text_of, through, tool};
 
 /// Injects faults into system calls. Faults are written as for strace's `-e inject=`.
 pub(crate) struct Strace(Folder);
 
 impl Strace {
-    /// Reports the current test as skipped if strace is missing or may not trace.
-    pub(crate) fn new() -> Option<Self> {
+    pub(crate) fn new() -> Self {
         let strace = Self(Folder::new());
-        let tried = strace.around(&Command::new("true"), "fsync:error=EIO", None).status();
-        if tried.is_ok_and(|status| status.success()) {
-            return Some(strace);
-        }
-        skip("strace is not installed or may not trace");
-        None
+        let tried = strace.around(&Command::new("true"), "fsync:error=EIO", None).try_text();
+        tried.expect("this test needs the permission to trace processes");
+        strace
     }
 
     /// The same command with a fault, in the calls on one file or on all files.
@@ -36,9 +32,7 @@ impl Strace {
         if let Some(file) = file {
             strace.arg("-P").arg(file);
         }
-        strace.arg(command.get_program()).args(command.get_args());
-        strace.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        strace
+        through(strace, command)
     }
 
     /// Injects a fault into a process that runs already.
@@ -73,7 +67,7 @@ impl Strace {
 
     fn command(&self, fault: &str) -> Command {
         let calls = fault.split(':').next().unwrap();
-        let mut strace = Command::new("strace");
+        let mut strace = tool("strace", "apt-get install strace");
         strace.args(["-f", "-qq", "-ttt", "-o"]).arg(self.0.join("trace"));
         strace.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={fault}")]);
         strace
@@ -88,16 +82,16 @@ pub(crate) struct SmallDisk {
 }
 
 impl SmallDisk {
-    pub(crate) fn mount() -> Option<Self> {
+    pub(crate) fn can_mount() -> bool {
+        Command::new("sh").args(["-c", "unshare -rm true"]).try_text().is_ok()
+    }
+
+    pub(crate) fn mount() -> Self {
         Self::with_mib(1024)
     }
 
-    /// Reports the current test as skipped if there are no namespaces.
-    pub(crate) fn with_mib(size_mib: u64) -> Option<Self> {
-        if Command::new("sh").args(["-c", "unshare -rm true"]).try_text().is_err() {
-            skip("there is no namespace to mount a small disk in");
-            return None;
-        }
+    pub(crate) fn with_mib(size_mib: u64) -> Self {
+        assert!(Self::can_mount(), "this test needs user namespaces: `unshare -rm true` must work");
         let (folder, mut command) = (Folder::new(), Command::new("unshare"));
         let script =
             format!(r#"mount -t tmpfs -o size={size_mib}m small "$0" && cd "$0" && echo mounted"#);
@@ -105,7 +99,7 @@ impl SmallDisk {
         let log = folder.join("mount.log");
         let mut holder = Process::start(command, log.clone());
         holder.wait_until(secs(10), || text_of(&log) == "mounted\n");
-        Some(Self { holder, _folder: folder })
+        Self { holder, _folder: folder }
     }
 
     pub(crate) fn join(&self, name: &str) -> PathBuf {

@@ -1,43 +1,18 @@
 //! A lone node as a child process, with its own port and data directory.
 
-use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tidings_client::{ClientError, Connection, JSON, NDJSON, Response};
 use tokio::runtime::Runtime;
 
-use crate::harness::{Cli, Folder, Process, eventually, secs, tidings};
+use crate::harness::{Cli, Folder, Process, eventually, free_port, secs, tidings};
 
 /// Runs the HTTP clients of all tests.
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
-
-/// A port that no other test gets. It stays free while its server is down, because it is below the
-/// ports that `tidings up` chooses and the ports that the system gives to clients. It is above the
-/// ports that browsers and `fetch` refuse, such as 5060 and 6000.
-pub(crate) fn free_port() -> u16 {
-    static N_TRIED: AtomicU32 = AtomicU32::new(0);
-    let first = std::process::id().wrapping_mul(499);
-    let next = || 7_600 + (first.wrapping_add(N_TRIED.fetch_add(1, Ordering::Relaxed)) % 2_400);
-    let mut ports = std::iter::repeat_with(next).map(|port| port as u16);
-    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
-}
-
-/// The command for a node with the example services and without simulated users.
-pub(crate) fn demo() -> Command {
-    tidings("demo --rate 0")
-}
-
-/// The command for a node with services of `test_node.rs`, which keep their journals in `folder`.
-pub(crate) fn test_node(services: &str, folder: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_test-node"));
-    command.arg(services).arg(folder);
-    command
-}
 
 /// A node that may or may not run. Each start can run another program on the same data.
 pub(crate) struct Node {
@@ -96,6 +71,15 @@ impl Node {
     #[track_caller]
     pub(crate) fn stop(&mut self) {
         assert_eq!(self.process().terminate().code(), Some(0));
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port)
+    }
+
+    /// The output of all its processes so far.
+    pub(crate) fn log(&self) -> String {
+        super::text_of(self.folder.join("node.log"))
     }
 
     pub(crate) fn get(&self, path: &str) -> Result<Response, ClientError> {
@@ -168,7 +152,7 @@ impl Node {
 
 impl Cli for Node {
     fn command(&self, words: &str) -> Command {
-        tidings(&format!("--server http://127.0.0.1:{} {words}", self.port))
+        tidings(&format!("--server {} {words}", self.url()))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Child processes, and the temporary folder that holds their data and their logs.
 
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -34,6 +35,12 @@ impl Folder {
     pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
         fs::write(self.join(name), content).unwrap();
         self.join(name)
+    }
+
+    /// Writes an executable shell script.
+    pub(crate) fn write_script(&self, name: &str, lines: &str) {
+        let script = self.write(name, format!("#!/bin/sh\n{lines}\n"));
+        fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
     }
 }
 
@@ -95,7 +102,7 @@ impl Process {
         if self.ended().is_none() {
             signal(self.pid(), Signal::TERM);
         }
-        self.wait(secs(30))
+        self.wait(secs(60))
     }
 
     /// Waits for a condition that the process must bring about. Fails at once if the process ends.

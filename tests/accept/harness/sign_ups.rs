@@ -10,7 +10,7 @@ use tidings_devtools::harness::load::{Address, Load, LoadClient};
 use tokio::sync::watch;
 
 use crate::harness::node::RUNTIME;
-use crate::harness::{Node, becomes, eventually, number, secs};
+use crate::harness::{Node, becomes, eventually, number, secs, wait_until};
 
 const N_CONNECTIONS: u32 = 64;
 
@@ -65,6 +65,16 @@ impl SignUps {
         eventually(within, || self.so_far().into_iter().find(&is_it).ok_or("no such request"))
     }
 
+    /// Waits until this many further sign-ups are acknowledged.
+    #[track_caller]
+    pub(crate) fn wait_for_more(&self, n_more: u64) {
+        let count = || {
+            self.requests.lock().unwrap().iter().filter(|it| it.is_acknowledged()).count() as u64
+        };
+        let n_due = count() + n_more;
+        wait_until(secs(120), || n_due <= count());
+    }
+
     pub(crate) fn stop(self) -> Vec<Request> {
         RUNTIME.block_on(self.load.stop());
         self.requests.lock().unwrap().clone()
@@ -96,7 +106,7 @@ impl Node {
     pub(crate) fn assert_handled(&self, requests: &[Request]) {
         self.wait_until_settled();
         let n_stored = number(&self.json("/v1/topics/users")["end"]);
-        becomes(secs(10), n_stored, || self.n_counted());
+        becomes(secs(60), n_stored, || self.n_counted());
         let mails = self.mails();
         let all = |field| mails.iter().map(|mail| mail[field].as_str().unwrap()).collect();
         let (addresses, ids): (BTreeSet<_>, BTreeSet<_>) = (all("to"), all("event_id"));

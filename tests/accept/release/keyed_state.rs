@@ -100,7 +100,7 @@ fn kill_and_revive_leader(cluster: &Cluster) -> (Duration, Duration) {
 #[ignore = "release"]
 fn two_million_keys_cost_little_memory_and_no_failover_time() {
     let n_keys = by_profile(16_000, 2_000_000);
-    let cluster = Cluster::of_test_nodes("profiles");
+    let cluster = Cluster::of_test_nodes("profiles", &[]);
     let empty = Figures::measure(&cluster, "empty");
 
     let began = Instant::now();
@@ -138,7 +138,7 @@ fn timers_are_on_time_among_a_million_pending_timers() {
     const HOUR_MS: u64 = 3_600_000;
     let (n_pending, rate, seconds) = by_profile((5_000, 200, 5), (1_000_000, 5_000, 30));
     let n_due = rate * seconds;
-    let cluster = Cluster::of_test_nodes("alarms");
+    let cluster = Cluster::of_test_nodes("alarms", &[]);
     let wall_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let alarm = |number: u64, at_ms: u64| {
         let data = format!(r#"{{"number":{number},"at_ms":{at_ms}}}"#);
@@ -170,7 +170,7 @@ fn timers_are_on_time_among_a_million_pending_timers() {
 #[ignore = "release"]
 fn building_much_state_does_not_block_other_publishers() {
     let n_keys = by_profile(4_000, 400_000);
-    let cluster = Cluster::of_test_nodes("profiles");
+    let cluster = Cluster::of_test_nodes("profiles", &[]);
     cluster.run("topic create t");
     cluster.run("group pause profiles");
     // Scattered keys make each flush copy many pages.

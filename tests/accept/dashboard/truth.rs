@@ -1,23 +1,17 @@
 //! The dashboard must show and send the real data: payloads, results, keys, lines and problems.
 
-use std::io::Write;
-use std::sync::PoisonError;
+use serde_json::json;
 
-use serde_json::{Value, json};
-
-use crate::browser::Browser;
-use crate::{Demo, NARROW, TURN, WIDE, browser, picture};
+use crate::dashboard::{NARROW, WIDE, start_demo};
+use crate::harness::*;
 
 const USER: &str = "01890a5d-ac96-774b-bcce-b302099a8057";
 /// Fields that would not survive a round trip through JavaScript's values.
 const FRAGILE: &str = r#""account":1234567890123456789,"rate":2.0,"size":1e3,"zero":-0,"2":"b","1":"a","twice":1,"twice":2,"text":"\u00e9\/  \"}","data":{"events":[]}"#;
 
 /// Runs a check on a demo without traffic.
-fn with_demo(check: impl FnOnce(&mut Browser, &Demo)) {
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let Some(mut browser) = browser() else { return };
-    let demo = Demo::start(&["--rate", "0"]);
-    demo.run(&["status", "--until-healthy"]);
+fn with_demo(check: impl FnOnce(&mut Browser, &Node)) {
+    let (mut browser, demo) = (Browser::start(), start_demo("--rate 0"));
     check(&mut browser, &demo);
     // The browser also logs each response with the status 404.
     browser.errors.retain(|error| !error.contains("status of 404"));
@@ -25,9 +19,9 @@ fn with_demo(check: impl FnOnce(&mut Browser, &Demo)) {
 }
 
 /// Returns the id of the event.
-fn publish(demo: &Demo, topic: &str, kind: &str, key: &str, data: &str) -> String {
-    let args = ["publish", topic, data, "--type", kind, "--key", key, "-o", "json"];
-    let stored: Value = serde_json::from_str(&demo.run(&args)).expect("it prints JSON");
+fn publish(demo: &Node, topic: &str, kind: &str, key: &str, data: &str) -> String {
+    let stored =
+        demo.command("-o json publish").args([topic, data, "--type", kind, "--key", key]).json();
     stored["id"].as_str().expect("it has an id").to_owned()
 }
 
@@ -45,6 +39,7 @@ fn field(browser: &mut Browser, selector: &str, property: &str) -> String {
 
 /// The payload that the dead letter had must come back byte for byte, except for the typed change.
 #[test]
+#[ignore = "acceptance"]
 fn an_edit_changes_only_what_was_typed() {
     with_demo(|browser, demo| {
         let dense = format!(r#"{{"user_id":"{USER}","email":"nobody","name":"Ada",{FRAGILE}}}"#);
@@ -55,7 +50,7 @@ fn an_edit_changes_only_what_was_typed() {
             browser.fill("textarea", &edited);
             browser.wait_for_text("tidings dead edit");
             let command = field(browser, ".sheet .command", "textContent");
-            picture(browser, &format!("dead-letter-edited-{offset}"));
+            browser.picture(&format!("dead-letter-edited-{offset}"));
             browser.click("button", "Save and redrive");
             browser.wait_for_text("1 event redriven");
             // The address is still wrong, so the event comes back with the error that its handler
@@ -68,14 +63,14 @@ fn an_edit_changes_only_what_was_typed() {
             assert!(command.contains(&expected), "{command}");
             browser.wait_for_text(FRAGILE);
         }
-        passed!("an edited dead letter keeps all other bytes");
     });
 }
 
 #[test]
+#[ignore = "acceptance"]
 fn payloads_are_shown_and_published_as_they_were_sent() {
     with_demo(|browser, demo| {
-        demo.run(&["topic", "create", "values"]);
+        demo.printed("topic create values");
         let id = publish(demo, "values", "null.v1", "k", "null");
         browser.open(&demo.page(&format!("/events/{id}")), WIDE);
         assert_eq!(field(browser, "pre.data", "textContent"), "null");
@@ -94,17 +89,17 @@ fn payloads_are_shown_and_published_as_they_were_sent() {
         // The dialog offers the last event of the topic.
         browser.click("button", "Publish an event");
         assert!(field(browser, "dialog .command", "textContent").contains(&data));
-        picture(browser, "publish");
+        browser.picture("publish");
         browser.click("dialog button", "Publish");
         browser.wait_for_text("Stored as values@2");
         let stored = fetch(browser, "/v1/topics/values/events?from=2");
         assert!(stored.contains(&data), "{stored}");
-        passed!("payloads are shown and published as they were sent");
     });
 }
 
 /// An offset above 2^53 must reach the node, and come back from it, with all its digits.
 #[test]
+#[ignore = "acceptance"]
 fn big_offsets_keep_their_digits() {
     const OFFSET: &str = "9007199254740993";
     with_demo(|browser, demo| {
@@ -122,11 +117,11 @@ fn big_offsets_keep_their_digits() {
         );
         let expected = json!([format!("t@{OFFSET}"), format!("{{\"offset\":{OFFSET}}}")]);
         assert_eq!(browser.evaluate(&round_trip), expected);
-        passed!("big offsets keep their digits");
     });
 }
 
 #[test]
+#[ignore = "acceptance"]
 fn an_ignored_event_is_never_called_handled() {
     with_demo(|browser, demo| {
         let id = publish(demo, "users", "user.misspelled.v1", USER, "{}");
@@ -134,8 +129,8 @@ fn an_ignored_event_is_never_called_handled() {
         browser.wait_for("document.querySelector('h1 + span').textContent.includes('all 3')");
         assert_eq!(field(browser, "h1 + span", "textContent"), "ignored by all 3 groups");
         assert_eq!(field(browser, "h1 + span", "className"), "soft");
-        picture(browser, "event-ignored");
-        assert!(demo.run(&["event", &id]).contains("notifications: ignored"));
+        browser.picture("event-ignored");
+        assert!(demo.command("event").arg(&id).text().contains("notifications: ignored"));
 
         // Rates cover ten seconds, which a busy machine may need for a page.
         for page in ["/", "/services/notifications"] {
@@ -143,7 +138,7 @@ fn an_ignored_event_is_never_called_handled() {
             browser.wait_for("document.querySelector('.service, .facts')");
             publish(demo, "users", "user.misspelled.v1", USER, "{}");
             browser.wait_for_text("no handler for the type");
-            picture(browser, &format!("ignored{}", page.replace('/', "-")));
+            browser.picture(&format!("ignored{}", page.replace('/', "-")));
         }
         assert!(field(browser, ".facts", "innerText").starts_with("Handled\n0/s\nIgnored"));
         browser.open(&demo.page("/"), WIDE);
@@ -152,35 +147,33 @@ fn an_ignored_event_is_never_called_handled() {
 
         // These events arrive between two updates of the page, and the list must not leave one out.
         let line = json!({ "type": "user.misspelled.v1", "key": USER, "data": {} });
-        std::fs::write(demo.dir.path().join("three.jsonl"), format!("{line}\n").repeat(3))
-            .expect("the folder is ours");
-        demo.run(&["publish", "users", "--file", "three.jsonl"]);
+        demo.publish_all("users", [&line; 3]).unwrap();
         browser.wait_for("document.querySelectorAll('.latest .result.ignored').length === 18");
-        picture(browser, "latest-events");
-        passed!("an ignored event is shown as ignored, without a handler time");
+        browser.picture("latest-events");
     });
 }
 
 /// After the discard, the log says `settled`, just as it does for a handled event.
 #[test]
+#[ignore = "acceptance"]
 fn an_event_that_an_operator_gave_up_is_never_called_handled() {
     with_demo(|browser, demo| {
-        demo.run(&["group", "pause", "notifications"]);
+        demo.printed("group pause notifications");
         let data = json!({ "user_id": USER, "email": "ada@example.org", "name": "Ada" });
         let id = publish(demo, "users", "user.signed_up.v1", USER, &data.to_string());
-        demo.run(&["group", "dead-letter", "notifications", "users@0", "--reason", "she left"]);
+        demo.command("group dead-letter notifications users@0 --reason").arg("she left").text();
         browser.open(&demo.page("/dead"), WIDE);
         browser.wait_for_text("notifications: given up by an operator");
-        demo.run(&["dead", "discard", "notifications", "users@0"]);
+        demo.printed("dead discard notifications users@0");
         browser.open(&demo.page(&format!("/events/{id}")), WIDE);
         browser.wait_for_text("settled by notifications, outcome unknown; handled by ");
-        picture(browser, "event-unknown");
-        passed!("a discarded dead letter is not called handled");
+        browser.picture("event-unknown");
     });
 }
 
 /// Enter comes at once, before the node has said which kind of name the text is.
 #[test]
+#[ignore = "acceptance"]
 fn enter_on_a_key_opens_its_events() {
     with_demo(|browser, demo| {
         let search = |browser: &mut Browser, text: &str| {
@@ -190,7 +183,7 @@ fn enter_on_a_key_opens_its_events() {
             browser.fill("dialog input", text);
             browser.press(&["Enter"]);
         };
-        demo.run(&["topic", "create", "parcels"]);
+        demo.printed("topic create parcels");
         // One key looks like an id, one is a part of other names, and one needs escaping.
         for key in [USER, "s", "Shop/7 #ä%"] {
             publish(demo, "parcels", "parcel.booked.v1", key, "{}");
@@ -199,7 +192,7 @@ fn enter_on_a_key_opens_its_events() {
             search(browser, key);
             browser.wait_for_text("2 events, newest first");
             assert_eq!(field(browser, "h1", "textContent"), format!("Key {key}"));
-            picture(browser, "key");
+            browser.picture("key");
             search(browser, &id);
             browser.wait_for("document.querySelector('h1').textContent === 'user.seen.v1'");
         }
@@ -208,11 +201,11 @@ fn enter_on_a_key_opens_its_events() {
         browser.wait_for_text("2 events, newest first");
         search(browser, &USER.replace('a', "b"));
         browser.wait_for_text("This event was not found.");
-        passed!("Enter on a key opens its events, and on an id its event");
     });
 }
 
 #[test]
+#[ignore = "acceptance"]
 fn lines_never_run_through_boxes() {
     with_demo(|browser, demo| {
         browser.open(&demo.page("/cluster"), WIDE);
@@ -220,7 +213,6 @@ fn lines_never_run_through_boxes() {
         let check = include_str!("map-geometry.js").trim_end().trim_end_matches(';');
         let wrong = browser.evaluate(&format!("import('./layout.js').then({check}\n)"));
         assert_eq!(wrong, json!([]));
-        passed!("no line runs through a box in 400 generated maps");
     });
 }
 
@@ -238,6 +230,7 @@ const NEW_PROBLEMS: &str = "import('./store.js').then(({ state }) => {
 
 /// Every problem that the node reports must be readable in full, with its command.
 #[test]
+#[ignore = "acceptance"]
 fn problems_of_unknown_kinds_are_shown_in_full() {
     with_demo(|browser, demo| {
         for (size, look) in [("wide", WIDE), ("narrow", NARROW)] {
@@ -245,7 +238,7 @@ fn problems_of_unknown_kinds_are_shown_in_full() {
             browser.wait_for_text("All events are handled");
             browser.evaluate(NEW_PROBLEMS);
             browser.wait_for_text("n1 is on fire.");
-            picture(browser, &format!("new-problem-map-{size}"));
+            browser.picture(&format!("new-problem-map-{size}"));
             browser.click("a", "Show details");
             browser.wait_for_text("Workers by node");
             let page = field(browser, "main", "innerText");
@@ -254,16 +247,16 @@ fn problems_of_unknown_kinds_are_shown_in_full() {
             {
                 assert!(page.contains(text), "no {text:?} in {page}");
             }
-            picture(browser, &format!("new-problem-cluster-{size}"));
+            browser.picture(&format!("new-problem-cluster-{size}"));
             browser.click("td a", "analytics");
             browser.wait_for_text("Warm it.");
             assert_eq!(field(browser, "h1 + span", "textContent"), "too cold");
         }
-        passed!("problems of unknown kinds are shown in full");
     });
 }
 
 #[test]
+#[ignore = "acceptance"]
 fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
     with_demo(|browser, demo| {
         for (size, look) in [("wide", WIDE), ("narrow", NARROW)] {
@@ -273,8 +266,7 @@ fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
             assert!(summary.contains("checked by the schema of"), "{summary}");
             browser.evaluate("document.querySelector('.types details').open = true");
             browser.wait_for_text("\"x-key\": \"/user_id\"");
-            picture(browser, &format!("types-{size}"));
+            browser.picture(&format!("types-{size}"));
         }
-        passed!("a topic shows its types, schemas and consumers");
     });
 }

@@ -1,5 +1,6 @@
 //! Drives a headless Chromium over a pipe, with its DevTools protocol.
 
+use std::env::var_os;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -13,6 +14,11 @@ use serde_json::{Value, json};
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Debian's package and the names on other systems.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
+const SCREENSHOTS: &str = "SCREENSHOTS";
+
+pub(crate) fn wants_pictures() -> bool {
+    var_os(SCREENSHOTS).is_some()
+}
 
 /// A browser with one page, ended on drop.
 pub(crate) struct Browser {
@@ -37,13 +43,13 @@ pub(crate) struct Look {
 }
 
 impl Browser {
-    /// `None` if no browser is installed.
-    pub(crate) fn start() -> Option<Self> {
+    pub(crate) fn start() -> Self {
         let has = |program: &&str| {
             let version = Command::new(program).arg("--version").stderr(Stdio::null()).output();
             version.is_ok_and(|output| output.status.success())
         };
-        let program = PROGRAMS.into_iter().find(has)?;
+        let program = PROGRAMS.into_iter().find(has);
+        let program = program.expect("this test needs a browser; run `apt-get install chromium`");
         let profile = tempfile::tempdir().expect("the system has room for temporary files");
         // The protocol uses the file descriptors 3 and 4.
         let script = format!(
@@ -82,7 +88,7 @@ impl Browser {
             _profile: profile,
         };
         browser.attach();
-        Some(browser)
+        browser
     }
 
     fn attach(&mut self) {
@@ -210,7 +216,10 @@ impl Browser {
         }
     }
 
-    pub(crate) fn screenshot(&mut self, file: &Path) {
+    /// Saves a picture of the page, if `SCREENSHOTS` names a folder.
+    pub(crate) fn picture(&mut self, name: &str) {
+        let Some(folder) = var_os(SCREENSHOTS) else { return };
+        let file = Path::new(&folder).join(format!("{name}.png"));
         let image = self.call("Page.captureScreenshot", &json!({ "format": "png" }));
         let image = STANDARD.decode(image["data"].as_str().expect("it is base64"));
         std::fs::write(file, image.expect("it is base64")).expect("the file can be written");

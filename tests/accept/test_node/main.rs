@@ -2,6 +2,23 @@
 //!
 //! Usage: `test-node SERVICES FOLDER [RETENTION_BYTES]`. The handlers append lines to journals in
 //! the folder. Unlike the setting, the limit of the log may be smaller than four segments.
+//!
+//! Under the name of an example service, this program is that service. So Cargo builds all programs of the
+//! tests with the tests, and none of them can be missing or out of date.
+
+mod carts;
+mod dispatch;
+mod greedy;
+mod parcels;
+
+#[expect(clippy::print_stdout, reason = "it is written as users write their programs")]
+mod welcome {
+    include!("../../../services/welcome/src/main.rs");
+
+    pub(crate) fn run() -> tidings::Result<()> {
+        main()
+    }
+}
 
 use std::fmt::Display;
 use std::fs::File;
@@ -17,18 +34,36 @@ use tidings::axum::{Router, extract};
 use tidings::config::load::{Options, load};
 use tidings::prelude::*;
 
-#[tokio::main(worker_threads = 2)]
-async fn main() -> tidings::Result<()> {
+fn main() -> tidings::Result<()> {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(2).enable_all();
+    if std::env::args().nth(1).as_deref() == Some("greedy") {
+        runtime.max_blocking_threads(greedy::BLOCKING_THREADS);
+    }
+    let program = std::env::current_exe().expect("the system knows its programs");
+    let node = match program.file_name().and_then(|name| name.to_str()) {
+        Some("welcome") => return welcome::run(),
+        Some("users") => tidings_users::add_to(Node::from_env()?),
+        Some("notifications") => tidings_notifications::add_to(Node::from_env()?),
+        Some("analytics") => tidings_analytics::add_to(Node::from_env()?),
+        _ => node_of_arguments()?,
+    };
+    runtime.build().expect("the system has room for threads").block_on(node.run())
+}
+
+fn node_of_arguments() -> tidings::Result<Node> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let [services, folder, retention_bytes @ ..] = arguments.as_slice() else {
         panic!("usage: test-node SERVICES FOLDER [RETENTION_BYTES]");
     };
     let [handled, starts] = ["handled", "starts"].map(|name| Journal::open(folder.as_ref(), name));
-    let mut config = load(Options::default())?.config;
-    if let [bytes] = retention_bytes {
+    let node = if let [bytes] = retention_bytes {
+        let mut config = load(Options::default())?.config;
         config.retention.bytes = bytes.parse().expect("the limit is a number");
-    }
-    let node = Node::with(config);
+        Node::with(config)
+    } else {
+        Node::from_env()?
+    };
     let node = match services.as_str() {
         "payment" => {
             node.service(move || Payment { handled: handled.clone(), starts: starts.clone() })
@@ -43,9 +78,17 @@ async fn main() -> tidings::Result<()> {
         "hoard" => node.service(|| Hoard).service(|| Profiles).routes(profile_routes),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
+        "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
+        "carts" => node.service(|| carts::Carts),
+        "dispatch" => node.service(|| dispatch::Dispatch),
+        "greedy" => node.service(|| greedy::Greedy),
+        "billing" => node.service(|| parcels::Billing),
+        "billing-and-refunds" => node.service(|| parcels::Billing).service(|| parcels::Refunds),
+        "batches" => node.service(|| parcels::Archive).service(|| parcels::Cache),
+        "saga" => node.service(|| parcels::Reminders),
         other => panic!("there are no services {other}"),
     };
-    node.run().await
+    Ok(node)
 }
 
 #[derive(Clone)]

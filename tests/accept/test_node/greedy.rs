@@ -1,14 +1,16 @@
-//! The program under test: one service that takes and returns resources of its process on request.
+//! A service that takes and returns resources of its process on request.
+
+#![expect(clippy::unwrap_used, reason = "no holder of a lock panics")]
 
 use std::fs::File;
 use std::sync::{Mutex, RwLock};
 use std::time::Duration;
 
 use tidings::prelude::*;
-use tokio::runtime::{Builder, Handle as Runtime};
+use tokio::runtime::Handle as Runtime;
 
 /// Size of the blocking pool of the program's runtime.
-const BLOCKING_THREADS: usize = 2;
+pub(crate) const BLOCKING_THREADS: usize = 2;
 
 /// `Some` while the service takes every file descriptor that becomes free.
 static LEAKED: Mutex<Option<Vec<File>>> = Mutex::new(None);
@@ -21,7 +23,7 @@ struct Order {
     what: String,
 }
 
-struct Greedy;
+pub(crate) struct Greedy;
 
 impl Service for Greedy {
     const GROUP: &'static str = "greedy";
@@ -68,16 +70,4 @@ fn leak() -> bool {
     let Some(files) = leaked.as_mut() else { return false };
     files.extend(std::iter::from_fn(|| File::open("/dev/null").ok()));
     true
-}
-
-#[test]
-#[ignore = "not a test: the tests start it as their node"]
-fn run() {
-    if std::env::var_os("TIDINGS_NODE__DATA_DIR").is_none() {
-        return;
-    }
-    let mut runtime = Builder::new_multi_thread();
-    runtime.worker_threads(2).max_blocking_threads(BLOCKING_THREADS).enable_all();
-    let node = Node::from_env().unwrap().service(|| Greedy);
-    runtime.build().unwrap().block_on(node.run()).unwrap();
 }

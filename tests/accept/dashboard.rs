@@ -1,0 +1,295 @@
+//! Uses the dashboard of real nodes in a real browser, as people would.
+
+mod truth;
+
+use serde_json::{Value, json};
+
+use crate::harness::*;
+
+const WIDE: Look = Look { width: 1600, height: 1000, is_dark: false };
+const NARROW: Look = Look { width: 400, height: 860, is_dark: false };
+
+/// A healthy `tidings demo`.
+fn start_demo(flags: &str) -> Node {
+    let demo = Node::started(relaxed(tidings(&format!("demo {flags}"))));
+    demo.printed("status --until-healthy");
+    let first_word = || demo.log().split_whitespace().next().map(str::to_owned);
+    becomes(secs(30), Some(demo.url()), first_word);
+    demo
+}
+
+impl Node {
+    fn page(&self, hash: &str) -> String {
+        format!("{}/ui/#{hash}", self.url())
+    }
+}
+
+fn pictures_of_pages(browser: &mut Browser, demo: &Node, state: &str) {
+    if !wants_pictures() {
+        return;
+    }
+    let pages =
+        ["", "topics", "topics/users", "services", "services/notifications", "dead", "cluster"];
+    for page in pages {
+        for (size, look) in [("wide", WIDE), ("narrow", NARROW)] {
+            for (theme, is_dark) in [("light", false), ("dark", true)] {
+                browser.open(&demo.page(&format!("/{page}")), Look { is_dark, ..look });
+                browser.wait_for("document.querySelector('main > :not([class=soft])')");
+                browser.evaluate("new Promise((resolve) => setTimeout(resolve, 1200))");
+                let page = if page.is_empty() { "map" } else { page }.replace('/', "-");
+                browser.picture(&format!("{state}-{page}-{size}-{theme}"));
+            }
+        }
+    }
+}
+
+/// The pictures in `docs/images`, with some events in the list and a failure in the charts.
+fn pictures_of_the_readme(browser: &mut Browser, demo: &Node) {
+    if !wants_pictures() {
+        return;
+    }
+    demo.printed("topic rm markup");
+    for (name, is_dark) in [("map-light", false), ("map-dark", true)] {
+        browser.open(&demo.page("/"), Look { width: 1280, height: 680, is_dark });
+        browser.evaluate("new Promise((resolve) => setTimeout(resolve, 8000))");
+        browser.picture(name);
+    }
+}
+
+fn shows_health(browser: &mut Browser, demo: &Node) {
+    // The address that people are given.
+    browser.open(&demo.url(), WIDE);
+    let headline = browser.wait_for_text("All events are handled");
+    let map = browser.wait_for("document.querySelector('.service')");
+    // The aim is 1.5 s, and 0.5 s for a release build, on a machine that does nothing else.
+    assert!(headline < 6_000.0, "the headline took {headline} ms");
+    println!("the healthy demo says so after {headline:.0} ms, the map shows after {map:.0} ms");
+}
+
+fn map_is_cheap(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/"), WIDE);
+    browser.wait_for("document.querySelector('.service')");
+    let busy = |browser: &mut Browser| {
+        let metrics = browser.call("Performance.getMetrics", &json!({}));
+        let all = metrics["metrics"].as_array().expect("it lists them").clone();
+        let busy = all.iter().find(|metric| metric["name"] == "TaskDuration");
+        busy.and_then(|metric| metric["value"].as_f64()).expect("it is measured")
+    };
+    let before = busy(browser);
+    browser.evaluate("new Promise((resolve) => setTimeout(resolve, 4000))");
+    let percent = (busy(browser) - before) / 4.0 * 100.0;
+    // The aim is 20 %, on a machine that does nothing else.
+    assert!(percent < 70.0, "the map keeps the main thread busy for {percent:.1} %");
+    println!("the moving map needs {percent:.1} % of the main thread, without a GPU");
+}
+
+/// From the first event to the last one by clicks alone, through three services.
+fn an_event_can_be_followed(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/topics/users"), WIDE);
+    browser.click("td a", "user.signed_up.v1");
+    browser.wait_for_text("handled by all 3 groups");
+    browser.wait_for("document.querySelectorAll('.row').length === 5");
+    browser.wait_for_text("notifications");
+    browser.click(".row a", "mail.sent.v1");
+    browser.wait_for_text("while it handled");
+    browser.wait_for_text("analytics");
+    browser.click(".cause a", "user.signed_up.v1");
+    browser.wait_for("document.querySelector('h1').textContent === 'user.signed_up.v1'");
+    browser.picture("event");
+}
+
+fn keys_and_search_work(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/"), WIDE);
+    browser.wait_for("document.querySelector('.service')");
+    browser.press(&["g", "c"]);
+    browser.wait_for_text("Workers by node");
+    browser.press(&["/"]);
+    browser.wait_for("document.activeElement.matches('dialog input')");
+    browser.call("Input.insertText", &json!({ "text": "notif" }));
+    browser.wait_for("document.querySelector('dialog [aria-selected=true]')");
+    browser.press(&["Enter"]);
+    browser.wait_for("location.hash === '#/services/notifications'");
+    browser.wait_for("!document.querySelector('dialog')");
+    browser.press(&["Escape"]);
+    browser.wait_for("document.querySelector('h1').textContent === 'Services'");
+    browser.press(&["j"]);
+    browser.wait_for("document.activeElement.matches('td a')");
+}
+
+/// Each command is confirmed in a dialog, and a search result can be clicked.
+fn dialogs_do_what_they_say(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/services/notifications"), WIDE);
+    browser.click("button", "Pause");
+    browser.click("dialog button", "Pause");
+    browser.wait_for_text("notifications is paused.");
+    browser.click("button", "Resume");
+    browser.wait_for_text("notifications resumed.");
+    browser.open(&demo.page("/"), WIDE);
+    browser.click("button", "Publish an event");
+    browser.click("dialog button", "Publish");
+    browser.wait_for("location.hash.startsWith('#/events/') && !document.querySelector('dialog')");
+    browser.press(&["/"]);
+    browser.wait_for("document.activeElement.matches('dialog input')");
+    browser.call("Input.insertText", &json!({ "text": "analyt" }));
+    browser.click("dialog a", "analytics");
+    browser.wait_for("location.hash === '#/services/analytics'");
+}
+
+/// The page changes every second, and must leave alone the text that a person is typing.
+fn typed_text_survives_updates(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/topics/users"), WIDE);
+    browser.fill("input[type=search]", "user-1");
+    browser.evaluate("document.querySelector('input[type=search]').setSelectionRange(1, 3)");
+    browser.evaluate("new Promise((resolve) => setTimeout(resolve, 2300))");
+    let field = "(({ value, selectionStart, selectionEnd }) => [value, selectionStart, selectionEnd])(document.activeElement)";
+    assert_eq!(browser.evaluate(field), json!(["user-1", 1, 3]));
+    browser.press(&["Enter"]);
+    browser.wait_for_text("Found events");
+}
+
+fn markup_stays_text(browser: &mut Browser, demo: &Node) {
+    let data = json!({ "a": "<img src=x onerror=alert(1)><script>alert(2)</script>" }).to_string();
+    demo.printed("topic create markup");
+    let stored = demo.command("-o json publish markup --type <b>bold</b>").arg(data).json();
+    let id = stored["id"].as_str().expect("it has an id");
+    browser.open(&demo.page(&format!("/events/{id}")), WIDE);
+    browser.wait_for_text("<b>bold</b>");
+    browser.wait_for_text("<img src=x onerror=alert(1)>");
+    assert_eq!(
+        browser.evaluate("document.querySelector('main img, main script, main h1 b')"),
+        Value::Null
+    );
+}
+
+fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
+    browser.open(&demo.page("/"), WIDE);
+    browser.wait_for_text("All events are handled");
+    let before = browser.evaluate("performance.now()").as_f64().expect("it is a number");
+    demo.printed("demo break notifications");
+    let named = browser.wait_for_text("notifications is failing.") - before;
+    browser.wait_for_text("Is a directory");
+    assert!(named < 5_000.0, "the headline took {named} ms");
+    pictures_of_pages(browser, demo, "failing");
+    let status = demo.printed("status");
+    assert!(status.contains("notifications is failing"), "the command says the same: {status}");
+    browser.open(&demo.page("/"), WIDE);
+    browser.wait_for_text("notifications is failing.");
+    browser.click("button", "Retry all now");
+    browser.wait_for_text("retried now");
+    demo.printed("demo fix notifications");
+    // Otherwise it takes until the next attempt, which follows by itself.
+    demo.printed("group retry notifications --all");
+    browser.wait_for_text("All events are handled");
+    println!("a failing service is the headline after {named:.0} ms, until it is mended");
+}
+
+fn dead_letter_can_be_mended(browser: &mut Browser, demo: &Node) {
+    let user = "01890a5d-ac96-774b-bcce-b302099a8057";
+    let data = json!({ "user_id": user, "email": "nobody", "name": "Ada" }).to_string();
+    demo.command("publish users")
+        .args([&data, "--type", "user.signed_up.v1", "--key", user])
+        .text();
+    browser.open(&demo.page("/dead"), WIDE);
+    browser.wait_for_text("grouped by error");
+    browser.fill("textarea", "{\"user_id\":");
+    browser.wait_for_text("Not valid JSON");
+    browser.fill("textarea", &data.replace("nobody", "ada@example.org"));
+    browser.click("button", "Save and redrive");
+    browser.wait_for_text("1 event redriven to notifications");
+    browser.wait_for_text("No dead letters.");
+}
+
+fn pages_fit_a_phone(browser: &mut Browser, demo: &Node) {
+    for page in [
+        "",
+        "topics",
+        "topics/users",
+        "services",
+        "services/users",
+        "dead",
+        "cluster",
+        "at/users/3",
+    ] {
+        browser.open(&demo.page(&format!("/{page}")), NARROW);
+        browser.wait_for("document.querySelector('main > :not([class=soft])')");
+        let fits = "(({ scrollWidth, clientWidth }) => scrollWidth <= clientWidth)(document.documentElement)";
+        assert_eq!(browser.evaluate(fits), true, "{page} scrolls sideways");
+    }
+}
+
+/// Answers the next removal as the leader does while the new node does not have the log yet.
+const REFUSE_ONCE: &str = "{
+    const send = window.fetch;
+    window.fetch = (path, options) => {
+        if (path !== '/v1/nodes/remove') return send(path, options);
+        window.fetch = send;
+        const problem = { detail: 'n4 has not received the whole log yet', retry: 'same' };
+        return Promise.resolve(new Response(JSON.stringify(problem), { status: 503 }));
+    };
+}";
+
+#[test]
+#[ignore = "acceptance"]
+fn a_dead_node_is_named_by_the_others() {
+    let (mut browser, cluster) = (Browser::start(), Cluster::new(&[RELAXED]));
+    cluster.up("-n 3 -- tidings demo --rate 0 --quiet").text();
+    let url = cluster.url("n1");
+    browser.open(&url, WIDE);
+    browser.wait_for_text("All events are handled");
+    let text = browser.evaluate("document.querySelector('.connection').textContent");
+    assert_eq!(text, "3/3");
+    cluster.run("kill n3");
+    browser.wait_for_text("n3 is down.");
+    browser.open(&format!("{url}/ui/#/cluster"), WIDE);
+    browser.wait_for_text("tidings revive n3");
+    browser.wait_for_text("2 of 3 nodes are up");
+    browser.wait_for_text("Not safe to stop: only 1 of 3 nodes would remain");
+    browser.wait_for_text("n3 is unreachable");
+    browser.picture("node-down-cluster");
+    // A new node takes over the vote of the node that is down.
+    cluster.run("node add");
+    cluster.run("revive n4");
+    browser.wait_for_text("learner");
+    browser.click("button", "Replace");
+    browser.wait_for_text("Replace n3 with n4?");
+    browser.evaluate(REFUSE_ONCE);
+    browser.click("dialog button", "Replace");
+    browser.wait_for_text("n3 was replaced by n4.");
+    browser.wait_for_text("3 of 3 nodes are up");
+    browser.click("button", "Drain");
+    browser.click("dialog button", "Drain");
+    browser.wait_for_text("drained");
+    assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
+    cluster.run("down --wipe");
+}
+
+mod alone {
+    use super::*;
+
+    /// The checks of one node follow each other, because each needs the state that the previous check
+    /// left.
+    #[test]
+    #[ignore = "acceptance"]
+    fn one_node_can_be_understood_and_operated() {
+        let (mut browser, demo) = (Browser::start(), start_demo(""));
+
+        shows_health(&mut browser, &demo);
+        pictures_of_pages(&mut browser, &demo, "healthy");
+        map_is_cheap(&mut browser, &demo);
+        an_event_can_be_followed(&mut browser, &demo);
+        keys_and_search_work(&mut browser, &demo);
+        dialogs_do_what_they_say(&mut browser, &demo);
+        typed_text_survives_updates(&mut browser, &demo);
+        markup_stays_text(&mut browser, &demo);
+        failure_is_named_and_clears(&mut browser, &demo);
+        dead_letter_can_be_mended(&mut browser, &demo);
+        pages_fit_a_phone(&mut browser, &demo);
+        pictures_of_the_readme(&mut browser, &demo);
+
+        assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
+        let is_foreign =
+            |url: &&String| !url.starts_with(&demo.url()) && !url.starts_with("about:");
+        assert_eq!(browser.requests.iter().find(is_foreign), None);
+        println!("no errors, no violations, {} own requests", browser.requests.len());
+    }
+}

@@ -1,0 +1,140 @@
+//! Starts, kills and stops the nodes of a cluster as a user would, with real processes.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::harness::*;
+
+/// A node keeps its events when it is killed, paused or stopped, and other files in its directory
+/// survive the wipe. The commands run in another folder, and find the cluster with `--dir`.
+#[test]
+fn nodes_are_killed_and_revived() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let dir = cluster.folder.join(".tidings/cluster");
+    let rows = |words| relaxed(tidings(words)).args(["-o", "json", "--dir"]).arg(&dir).json();
+    // A probe of `ps` can time out on a busy machine.
+    let shows = |field: &str, value| {
+        let column =
+            || rows("ps").as_array().unwrap().iter().map(|row| row[field].clone()).collect();
+        becomes(secs(60), vec![value], column);
+    };
+    let up = rows("up -n 1 --port 0");
+    assert_eq!([&up[0]["state"], &up[0]["role"]], ["ready", "leader"]);
+    let url = up[0]["url"].as_str().unwrap();
+    let node = Servers(vec![url.to_owned()]);
+    node.run("topic create t");
+    node.publish(1).unwrap();
+
+    // A node that runs already is left alone.
+    assert_eq!(rows("up")[0]["pid"], up[0]["pid"]);
+
+    assert_eq!(rows("pause n1")[0]["done"], "paused");
+    shows("state", json!("paused"));
+    assert_eq!(rows("revive n1")[0]["done"], "resumed");
+    shows("state", json!("ready"));
+
+    assert_eq!(rows("kill n1")[0]["pid"], up[0]["pid"]);
+    assert_eq!(rows("kill n1")[0]["done"], "not_running");
+    shows("state", json!("stopped"));
+    assert_eq!(rows("revive 1")[0]["done"], "started");
+
+    assert_eq!(rows("down")[0]["signal"], "TERM");
+    shows("pid", Value::Null);
+    assert_eq!(rows("up")[0]["url"], url, "it keeps its address");
+
+    // The client asks the next node when a node does not answer.
+    let both = Servers(vec![Node::new().url(), url.to_owned()]);
+    let told = both.command("publish t 2 --type a.v1").exits_with(0).stderr;
+    assert_contains(&told, &format!("asked {url} instead"));
+    assert_eq!(node.events("t").len(), 2);
+
+    let other = cluster.folder.write(".tidings/cluster/notes.txt", "mine");
+    rows("down --wipe");
+    let left: Vec<_> = dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(left, [other]);
+}
+
+/// The most common mistake is in the user's own program, so the last lines of its output are shown.
+#[test]
+fn program_that_does_not_start_is_named_with_its_log() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let script = "echo no database at $TIDINGS_CONFIG; exit 3";
+    let told = cluster.up("-n 1 -- sh -c").arg(script).exits_with(1).stderr;
+    assert_contains(&told, "ended with exit status: 3\n  | no database at /");
+    assert_contains(&told, "/n1/node.toml\n");
+
+    // The program is kept for the next start, and can be replaced.
+    assert_contains(&cluster.command("up").error(), "no database");
+    assert_eq!(cluster.run("up -- tidings serve")[0]["state"], "ready");
+}
+
+/// A program may do other things before it starts the node, or never start a node. `down` must end
+/// it all the same.
+#[test]
+fn programs_without_a_node_are_found_and_stopped() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let mut up = Process::start(cluster.up("-n 1 -- sleep 300"), cluster.folder.join("up.log"));
+    cluster.wait_for_text("ps -o json", "has not started a node");
+    assert_eq!(cluster.run("down")[0]["signal"], "TERM");
+    up.wait(secs(60));
+    assert_contains(&up.log(), "`sleep 300` ended with signal: 15");
+    let [node] = cluster.list("ps").try_into().unwrap();
+    assert_eq!(node["state"], "stopped");
+}
+
+#[test]
+fn clusters_with_an_even_number_of_nodes_are_refused() {
+    let told = Cluster::new(&[]).up("-n 2").exits_with(2).stderr;
+    assert_contains(&told, "tolerates no more failures");
+}
+
+/// `tidings certs` for the example of three machines.
+fn certs(folder: &Folder, words: &str) -> Command {
+    let mut command = tidings(&format!("certs {words} -o json --config"));
+    command.arg(in_repository("cluster-config/three-node.toml")).current_dir(folder.path());
+    command
+}
+
+/// Certificates for several machines are made once, in a directory for each node.
+#[test]
+fn certificates_are_made_and_shown() {
+    let folder = Folder::new();
+    let made = certs(&folder, "dev").json();
+    assert_eq!(made.as_array().unwrap().len(), 3);
+    assert_eq!(made[1]["node"], "n2");
+    assert_eq!(made[1]["is_valid"], true);
+    assert_eq!(made[1]["cluster"], made[2]["cluster"]);
+    assert_eq!(certs(&folder, "dev").json(), made, "existing certificates stay");
+    assert_eq!(certs(&folder, "show").json(), made);
+    assert_eq!(certs(&folder, "show .tidings/certs/n3").json()[0], made[2]);
+}
+
+/// The steps under "Certificates" in docs/cluster.md, and a machine with only its own certificate.
+#[test]
+fn certificates_are_renewed_and_get_a_new_authority() {
+    let folder = Folder::new();
+    let dir = folder.join(".tidings/certs");
+    let read = |path: &str| fs::read(dir.join(path)).unwrap();
+    let made = certs(&folder, "dev").json();
+    let (authority, first) = (read("ca.crt"), read("n2/tls.crt"));
+    certs(&folder, "dev --renew").json();
+    assert!(read("n2/ca.crt") == authority && read("n2/tls.crt") != first);
+
+    let id = made[0]["cluster"].as_str().unwrap();
+    assert_eq!(certs(&folder, &format!("dev --dir new --cluster {id}")).json()[1]["cluster"], id);
+    assert!(read("../../new/n2/ca.crt") != authority);
+    // An authority is never replaced.
+    certs(&folder, &format!("dev --cluster {id}")).exits_with(2);
+
+    ["n1", "n3"].iter().for_each(|node| fs::remove_dir_all(dir.join(node)).unwrap());
+    ["ca.crt", "ca.key"].iter().for_each(|file| fs::remove_file(dir.join(file)).unwrap());
+    let shown = certs(&folder, "show").json();
+    assert_eq!(
+        shown.as_array().unwrap().iter().map(|row| &row["node"]).collect::<Vec<_>>(),
+        ["n2"]
+    );
+    // n2 would not accept another authority.
+    certs(&folder, "dev").exits_with(2);
+}
