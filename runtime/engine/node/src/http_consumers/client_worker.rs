@@ -57,7 +57,7 @@ impl ClientWorker {
             // The event of a client cannot crash the node, so it is noted in no file.
             slot: Arc::new(Arc::<RunningFile>::default().slot(group)),
             reports: ReportSender::new(group, pubsub.clone()),
-            lease: Arc::clone(&shared.lease),
+            member_lease: Arc::clone(&shared.member_lease),
             policy: Arc::new(|_| HandlerPolicy::default()),
             decode_failures: Arc::default(),
             clock: Arc::clone(&shared.clock),
