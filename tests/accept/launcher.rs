@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::harness::*;
 
-/// A node keeps its events when it is killed, paused or stopped, and other files in its directory
+/// A node keeps its events when it is killed, suspended or stopped, and other files in its directory
 /// survive the wipe. The commands run in another folder, and find the cluster with `--dir`.
 #[test]
 fn nodes_are_killed_and_revived() {

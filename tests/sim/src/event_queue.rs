@@ -30,7 +30,7 @@ pub(crate) enum SimEvent {
         bytes: Bytes,
     },
     Start(usize),
-    /// The pause of a node ends.
+    /// The suspension of a node ends.
     Resume(usize),
     /// A publisher calls a node.
     Call,

@@ -55,7 +55,7 @@ pub(crate) enum Fault {
     /// Power failure: some or all unsynced data is lost. The node restarts after this time.
     Power(FaultTarget, u64),
     /// Suspends the process for this time.
-    Pause(FaultTarget, u64),
+    Suspend(FaultTarget, u64),
     /// Changes the wall clock by this number of milliseconds.
     Jump(FaultTarget, i64),
     /// Partitions the network for this time.
@@ -193,7 +193,7 @@ fn instance_fault(rng: &mut SimRng) -> Option<Fault> {
     rng.pick(&[
         Fault::Kill(one, for_us),
         Fault::Power(one, for_us),
-        Fault::Pause(one, for_us),
+        Fault::Suspend(one, for_us),
         Fault::Cut(Cut::Alone(one), for_us),
         Fault::Cut(Cut::Deaf(one), for_us),
         Fault::Restart(one, for_us),
@@ -233,7 +233,7 @@ fn fault(kind: u64, rng: &mut SimRng, n_stores: usize) -> Option<Fault> {
         3 => Fault::Power(FaultTarget::Majority, down),
         4 => Fault::Power(FaultTarget::All, down),
         5 => Fault::Kill(FaultTarget::All, down),
-        6 => Fault::Pause(
+        6 => Fault::Suspend(
             target,
             rng.pick(&[300 * MS, 900 * MS, 1_050 * MS, 2 * SECOND, 5 * SECOND])?,
         ),

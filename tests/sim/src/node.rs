@@ -47,9 +47,9 @@ pub(crate) struct Node {
     pub(crate) running: Option<Running>,
     /// Number of the current or next start. Events for an earlier start are ignored.
     pub(crate) start: u32,
-    /// End of the current pause.
-    pub(crate) paused_until: u64,
-    /// Events that arrived during the pause.
+    /// End of the current suspension.
+    pub(crate) suspended_until: u64,
+    /// Events that arrived during the suspension.
     pub(crate) deferred: VecDeque<ProcessEvent>,
     /// Rate of the monotonic clock, relative to [`CLOCK_RATE`].
     pub(crate) clock_rate: u64,
@@ -78,7 +78,7 @@ impl Node {
             batches: BTreeMap::new(),
             running: None,
             start: 0,
-            paused_until: 0,
+            suspended_until: 0,
             deferred: VecDeque::new(),
             clock_rate: CLOCK_RATE,
             wall_skew_ms: 0,

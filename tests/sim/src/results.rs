@@ -19,7 +19,7 @@ pub fn line(commit: &str, nodes: usize, seeds: &Range<u64>, summary: &Summary) -
     let stats = &summary.stats;
     let faults = stats.kills
         + stats.powercuts
-        + stats.pauses
+        + stats.suspensions
         + stats.cuts
         + stats.disk_errors
         + stats.flips

@@ -262,14 +262,14 @@ impl Simulation {
         }
     }
 
-    /// Handles an event for a process, or keeps it until the process is no longer paused.
+    /// Handles an event for a process, or keeps it until the process is no longer suspended.
     fn process_event(&mut self, at: usize, event: ProcessEvent) {
         let now_us = self.now_us;
         let node = self.node_mut(at);
         if node.running.is_none() {
             return;
         }
-        if now_us < node.paused_until {
+        if now_us < node.suspended_until {
             node.deferred.push_back(event);
             return;
         }

@@ -126,8 +126,8 @@ counts! {
     kills,
     /// Power failures of single nodes.
     powercuts,
-    /// Paused processes.
-    pauses,
+    /// Suspended processes.
+    suspensions,
     /// Network partitions.
     cuts,
     /// Injected disk errors.

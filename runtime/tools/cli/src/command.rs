@@ -143,9 +143,9 @@ pub(crate) enum Command {
     Logs(logs::Args),
     /// Kill nodes or instances, as a crash would
     Kill(cluster_flags::ProcessNames),
-    /// Pause nodes or instances: nothing answers until they are revived
+    /// Suspend nodes or instances: nothing answers until they are revived
     Pause(cluster_flags::ProcessNames),
-    /// Start killed nodes or instances again, or continue paused ones
+    /// Start killed nodes or instances again, or continue suspended ones
     Revive(cluster_flags::ProcessNames),
     Scale(scale::ScaleArgs),
     Restart(scale::RestartArgs),

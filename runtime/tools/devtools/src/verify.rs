@@ -1,4 +1,4 @@
-//! `tidings verify`: kills, pauses and cuts off nodes and instances under load, and checks that no acknowledged event was lost.
+//! `tidings verify`: kills, suspends and cuts off nodes and instances under load, and checks that no acknowledged event was lost.
 
 mod good_events;
 
@@ -61,7 +61,7 @@ const KILL_INTERVAL: Duration = Duration::from_secs(15);
 const BREAK_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(30);
 /// Longer than brokers wait for a process.
-const BROKER_PAUSE: Duration = Duration::from_secs(10);
+const BROKER_SUSPENSION: Duration = Duration::from_secs(10);
 /// Handlers must end well within the time that a node waits for them when it stops.
 const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
 /// Short enough to remember.
@@ -72,7 +72,7 @@ Kill nodes under load and check that no event is lost
 
 Each node runs in a child process with three services. One is slow, and one fails, panics, waits \
 and dead-letters events on purpose; one key is hot, some are slow, and some always fail. \
-This process publishes over HTTP; kills, pauses and restarts the nodes; and \
+This process publishes over HTTP; kills, suspends and restarts the nodes; and \
 receives the start and end of every handler over a socket before the node can ack the event. After \
 the load it waits until all events are settled, reads all topics and dead letters from every node, \
 and checks the recorded history: .tidings/verify/SEED.jsonl
@@ -158,7 +158,7 @@ pub struct Args {
     /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if processes are restarted, replaced, added, scaled or deployed
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
-    /// Which processes are killed, paused and cut off
+    /// Which processes are killed, suspended and cut off
     #[arg(long, value_enum, default_value_t = Victims::Any, value_name = "WHICH")]
     kill: Victims,
     /// Interval between SIGKILLs to all processes at once, or to all instances with --kill instance; 0s disables them
@@ -293,8 +293,8 @@ impl Args {
             n_nodes,
             kill_interval: self.kill_interval(),
             kill_all_interval: self.kill_all_every,
-            pause_interval: self.pause_every,
-            pause: if self.broker.is_some() { BROKER_PAUSE } else { Duration::ZERO },
+            suspension_interval: self.pause_every,
+            suspension: if self.broker.is_some() { BROKER_SUSPENSION } else { Duration::ZERO },
             restart_interval: self.restart_rolling + self.join_every,
             restart_down: self.join_every / 2,
             replace_interval: self.replace_every,
@@ -324,7 +324,7 @@ enum OtherWorkload {
     Bank,
 }
 
-/// Which processes are killed, paused and cut off.
+/// Which processes are killed, suspended and cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Victims {
     Leader,

@@ -205,7 +205,7 @@ pub(crate) async fn stop_all(daemons: &[(Daemon, Duration)]) -> Result<Vec<Stopp
     for (daemon, _) in daemons {
         terminated.push(daemon.signal(Signal::TERM)?.is_some());
     }
-    // A paused process reacts to no other signal until it gets this signal.
+    // A suspended process reacts to no other signal until it gets this signal.
     for (daemon, _) in daemons {
         daemon.signal(Signal::CONT)?;
     }

@@ -18,7 +18,7 @@ pub(crate) fn owner(lock: &Path, pid_file: &Path) -> Option<Pid> {
 }
 
 /// Whether the process was stopped by a signal.
-pub fn is_paused(pid: Pid) -> bool {
+pub fn is_suspended(pid: Pid) -> bool {
     let state = if cfg!(target_os = "linux") { state_in_proc(pid) } else { state_by_ps(pid) };
     state == Some('T')
 }
@@ -42,15 +42,15 @@ mod tests {
 
     /// The way of macOS also works on Linux, where it is tested if `ps` is installed.
     #[test]
-    fn paused_process_is_recognized_in_both_ways() {
+    fn suspended_process_is_recognized_in_both_ways() {
         use rustix::process::{Signal, WaitOptions, kill_process, waitpid};
 
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = Pid::from_child(&child);
-        let before = (is_paused(pid), state_by_ps(pid));
+        let before = (is_suspended(pid), state_by_ps(pid));
         kill_process(pid, Signal::STOP).unwrap();
         waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
-        let after = (is_paused(pid), state_by_ps(pid));
+        let after = (is_suspended(pid), state_by_ps(pid));
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((before.0, after.0), (false, true));
@@ -75,7 +75,7 @@ mod tests {
         let held = File::open(&path).unwrap();
         held.lock().unwrap();
         assert_eq!(owner(), Some(own));
-        assert!(!is_paused(own));
+        assert!(!is_suspended(own));
         drop(held);
         assert_eq!(owner(), None);
     }

@@ -131,7 +131,7 @@ impl NodeProcess {
     }
 
     /// SIGSTOP.
-    pub fn pause(&self) -> io::Result<()> {
+    pub fn suspend(&self) -> io::Result<()> {
         self.signal(Signal::STOP)
     }
 

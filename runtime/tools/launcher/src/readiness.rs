@@ -14,7 +14,7 @@ use crate::error::LaunchError;
 use crate::instance::Instance;
 use crate::name::ProcessName;
 use crate::node::{ClusterNode, StartedNode};
-use crate::node_lock::is_paused;
+use crate::node_lock::is_suspended;
 
 /// How long nodes may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,8 +48,9 @@ pub struct ProcessReport {
 pub enum ProcessState {
     Ready,
     NotReady,
-    /// Paused by SIGSTOP.
-    Paused,
+    /// By SIGSTOP, which `tidings pause` sends.
+    #[serde(rename = "paused")]
+    Suspended,
     Stopped,
 }
 
@@ -58,7 +59,7 @@ impl fmt::Display for ProcessState {
         f.write_str(match self {
             Self::Ready => "ready",
             Self::NotReady => "not ready",
-            Self::Paused => "paused",
+            Self::Suspended => "paused",
             Self::Stopped => "stopped",
         })
     }
@@ -101,7 +102,7 @@ impl ProcessReport {
         let process = daemon.process();
         let state = match process {
             None => ProcessState::Stopped,
-            Some(process) if is_paused(process) => ProcessState::Paused,
+            Some(process) if is_suspended(process) => ProcessState::Suspended,
             Some(_) => ProcessState::NotReady,
         };
         let (pid, log) = (process.map(|pid| pid.as_raw_nonzero().get()), daemon.log_file());
@@ -168,7 +169,7 @@ pub async fn wait_until_ready(
 pub async fn wait_until_noticed(cluster: &Cluster, started: &[StartedNode]) {
     let began = Instant::now();
     for node in cluster.nodes() {
-        while node.process().is_some_and(|process| !is_paused(process))
+        while node.process().is_some_and(|process| !is_suspended(process))
             && began.elapsed() < NOTICE_TIMEOUT
         {
             let nodes = status(&node).await.map(|status| status.nodes).unwrap_or_default();

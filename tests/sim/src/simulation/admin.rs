@@ -131,7 +131,7 @@ impl Simulation {
         let now_us = self.now_us;
         let leads = |at: &usize| {
             let node = self.node(*at);
-            node.leads() && node.paused_until <= now_us
+            node.leads() && node.suspended_until <= now_us
         };
         let leaders: Vec<usize> = (0..self.nodes.len()).filter(leads).collect();
         let Some(at) = self.rng.pick(&leaders) else { return };

@@ -52,10 +52,10 @@ impl Simulation {
         self.net.is_cut(one, other) || self.net.is_cut(other, one)
     }
 
-    /// The process of a node, if it is running and not paused.
+    /// The process of a node, if it is running and not suspended.
     pub(crate) fn reachable(&self, at: usize) -> Option<ProcessKey> {
         let node = self.node(at);
-        (node.running.is_some() && node.paused_until <= self.now_us).then_some((at, node.start))
+        (node.running.is_some() && node.suspended_until <= self.now_us).then_some((at, node.start))
     }
 
     fn link_up(&mut self, ends: [ProcessKey; 2]) {
@@ -173,8 +173,8 @@ impl Simulation {
         self.links.remove_closed();
     }
 
-    /// Breaks the links of a process that is paused for longer than their timeout.
-    pub(crate) fn pause_links(&mut self, at: usize, for_us: u64) {
+    /// Breaks the links of a process that is suspended for longer than their timeout.
+    pub(crate) fn suspend_links(&mut self, at: usize, for_us: u64) {
         let process = (at, self.node(at).start);
         for (link, _) in self.links.of(process) {
             if SECOND < for_us {

@@ -230,7 +230,7 @@ impl Simulation {
         // Events for this start must not reach the next start.
         node.start += 1;
         node.deferred.clear();
-        node.paused_until = 0;
+        node.suspended_until = 0;
         node.poison_events.extend(poison_events);
     }
 

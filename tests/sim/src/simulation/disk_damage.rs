@@ -75,7 +75,7 @@ impl Simulation {
                 continue;
             };
             awaited.retain(|id| self.node_index(*id).is_some_and(|it| self.node(it).is_gone));
-            if !awaited.is_empty() && self.node(at).paused_until <= self.now_us {
+            if !awaited.is_empty() && self.node(at).suspended_until <= self.now_us {
                 self.send_input(at, Input::RecoverWithout(awaited));
                 self.run_process(at);
             }

@@ -36,7 +36,7 @@ impl Simulation {
                 sim.power_failure(at);
                 sim.after(down_us, SimEvent::Start(at));
             }),
-            Fault::Pause(target, for_us) => self.each(target, |sim, at| sim.pause(at, for_us)),
+            Fault::Suspend(target, for_us) => self.each(target, |sim, at| sim.suspend(at, for_us)),
             Fault::Jump(target, ms) => self.each(target, |sim, at| {
                 sim.stats.other_faults += 1;
                 sim.has_jumped = true;
@@ -196,23 +196,23 @@ impl Simulation {
         }
     }
 
-    fn pause(&mut self, at: usize, for_us: u64) {
+    fn suspend(&mut self, at: usize, for_us: u64) {
         if self.node(at).running.is_none() {
             return;
         }
-        self.stats.pauses += 1;
-        self.pause_links(at, for_us);
+        self.stats.suspensions += 1;
+        self.suspend_links(at, for_us);
         let until = self.now_us + for_us;
         let node = self.node_mut(at);
-        node.paused_until = node.paused_until.max(until);
+        node.suspended_until = node.suspended_until.max(until);
         self.after(for_us, SimEvent::Resume(at));
     }
 
-    /// Ends a pause and handles the events that arrived during it.
+    /// Ends a suspension and handles the events that arrived during it.
     pub(crate) fn resume(&mut self, at: usize) {
         let now_us = self.now_us;
         let node = self.node_mut(at);
-        if now_us < node.paused_until {
+        if now_us < node.suspended_until {
             return;
         }
         let deferred = std::mem::take(&mut node.deferred);
@@ -264,7 +264,7 @@ impl Simulation {
             node.slow = (0, 0);
             // Scheduled events wait for the right time.
             node.wall_skew_ms = 0;
-            node.paused_until = node.paused_until.min(now_us);
+            node.suspended_until = node.suspended_until.min(now_us);
             self.resume(at);
             self.free_space(at);
             self.start(at);

@@ -84,7 +84,7 @@ impl Simulation {
         }
         let running = (0..self.nodes.len()).filter(|&at| {
             let node = self.node(at);
-            node.running.is_some() && node.paused_until <= self.now_us
+            node.running.is_some() && node.suspended_until <= self.now_us
         });
         let running: Vec<usize> = running.collect();
         let topics = self.admin.topics().to_vec();

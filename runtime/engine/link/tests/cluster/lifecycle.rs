@@ -1,4 +1,4 @@
-//! Links come up, keep the order of messages, and come back after crashes and pauses.
+//! Links come up, keep the order of messages, and come back after crashes and suspensions.
 
 use std::time::{Duration, Instant};
 
@@ -58,16 +58,16 @@ mod alone {
         kill_and_restart(&Cluster::strict(2), Duration::from_secs(1));
     }
 
-    /// The kernel of a paused process still answers, so only its silence shows that it is paused.
+    /// The kernel of a suspended process still answers, so only its silence shows that it is suspended.
     #[test]
     #[ignore = "asserts wall time"]
-    fn a_paused_node_is_given_up_and_linked_again() {
+    fn a_suspended_node_is_given_up_and_linked_again() {
         let mut nodes = Cluster::strict(3).start_all();
-        for paused in [0, 2] {
-            nodes[paused].signal(Signal::STOP);
+        for suspended in [0, 2] {
+            nodes[suspended].signal(Signal::STOP);
             let stopped = Instant::now();
-            for other in (0..3).filter(|other| *other != paused) {
-                nodes[other].wait_for(&format!("down n{}", paused + 1));
+            for other in (0..3).filter(|other| *other != suspended) {
+                nodes[other].wait_for(&format!("down n{}", suspended + 1));
                 assert!(
                     stopped.elapsed() < Duration::from_millis(2_500),
                     "{:?}",
@@ -75,18 +75,18 @@ mod alone {
                 );
             }
             nodes[1].is_quiet_for(Duration::from_secs(3).saturating_sub(stopped.elapsed()));
-            nodes[paused].signal(Signal::CONT);
-            for other in (0..3).filter(|other| *other != paused) {
-                nodes[other].wait_for(&format!("up n{}", paused + 1));
+            nodes[suspended].signal(Signal::CONT);
+            for other in (0..3).filter(|other| *other != suspended) {
+                nodes[other].wait_for(&format!("up n{}", suspended + 1));
             }
         }
     }
 
-    /// A machine that was suspended: afterwards no node may take its own pause for the silence of the
+    /// A machine that was suspended: afterwards no node may take its own suspension for the silence of the
     /// other nodes.
     #[test]
     #[ignore = "asserts wall time"]
-    fn nodes_that_are_paused_together_stay_linked() {
+    fn nodes_that_are_suspended_together_stay_linked() {
         let mut nodes = Cluster::strict(2).start_all();
         nodes.iter().for_each(|node| node.signal(Signal::STOP));
         nodes[0].is_quiet_for(Duration::from_secs(2));

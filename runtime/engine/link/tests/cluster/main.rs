@@ -1,4 +1,4 @@
-//! Links between real processes: the normal case, crashes, pauses and attacks.
+//! Links between real processes: the normal case, crashes, suspensions and attacks.
 //!
 //! There can be only one linked node in a process, so each test starts this binary again for each
 //! of its nodes.

@@ -1,6 +1,6 @@
 //! I11: one outcome per event is accepted, and none from a member that another one has replaced.
 //!
-//! For a user: when events are reassigned because a process was paused or cut off, the old process
+//! For a user: when events are reassigned because a process was suspended or cut off, the old process
 //! can no longer settle them, however late it resumes. Its success does not hide a failure of the
 //! new process, and it starts no handler for a key after the new process has. A removed member that
 //! returns keeps only the events that no other handler has started.

@@ -13,14 +13,14 @@ use tidings_launcher::deployment::Deployment;
 use tidings_launcher::instance::Instance;
 use tidings_launcher::name::ProcessName;
 use tidings_launcher::node::{ClusterNode, StartedNode};
-use tidings_launcher::node_lock::is_paused;
+use tidings_launcher::node_lock::is_suspended;
 use tidings_launcher::readiness::{wait_until_noticed, wait_until_ready};
 use tokio::time::sleep;
 
 use crate::command::cluster_flags::{ProcessNames, project_of, tell_step};
 
-const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const PAUSE_POLLS_MAX: usize = 100;
+const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const SUSPEND_POLLS_MAX: usize = 100;
 
 /// The action that was applied to a process.
 #[derive(Serialize)]
@@ -57,18 +57,18 @@ pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), 
     for daemon in &daemons {
         let pid = daemon.signal(Signal::STOP)?;
         // The signal takes effect a little later.
-        for _ in 0..PAUSE_POLLS_MAX {
-            if pid.is_none_or(is_paused) {
+        for _ in 0..SUSPEND_POLLS_MAX {
+            if pid.is_none_or(is_suspended) {
                 break;
             }
-            sleep(PAUSE_POLL_INTERVAL).await;
+            sleep(SUSPEND_POLL_INTERVAL).await;
         }
         rows.push(Done::new(daemon, pid, "paused"));
     }
     show(context, &cluster, &rows)
 }
 
-/// Continues paused processes, starts stopped processes again, and waits until they are ready.
+/// Continues suspended processes, starts stopped processes again, and waits until they are ready.
 pub(crate) async fn revive(context: &Context, names: ProcessNames) -> Result<(), CliError> {
     let (cluster, daemons) = names.open()?;
     let is_named = |daemon: Daemon| daemons.iter().any(|named| named.name == daemon.name);
@@ -142,7 +142,7 @@ fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliEr
         };
         output.hint(&format!("{n_running} of {} running: {effect}", count_noun(n_nodes, "node")));
     }
-    let is_down = |daemon: &Daemon| daemon.process().is_none_or(is_paused);
+    let is_down = |daemon: &Daemon| daemon.process().is_none_or(is_suspended);
     let next = match cluster.daemons()?.into_iter().find(is_down) {
         Some(daemon) => format!("tidings revive {}", daemon.name),
         None => "tidings kill n1".to_owned(),
@@ -157,10 +157,10 @@ fn n_members(cluster: &Cluster) -> usize {
     cluster.nodes().iter().filter(|node| node.has_data()).count()
 }
 
-/// Nodes that run and are not paused.
+/// Nodes that run and are not suspended.
 fn n_running(cluster: &Cluster) -> usize {
     let processes = cluster.nodes().into_iter().filter_map(|node| node.process());
-    processes.filter(|pid| !is_paused(*pid)).count()
+    processes.filter(|pid| !is_suspended(*pid)).count()
 }
 
 fn is_majority(cluster: &Cluster, n_nodes: usize) -> bool {

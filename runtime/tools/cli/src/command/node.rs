@@ -13,7 +13,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::table;
 use tidings_config::quantity::show_size;
-use tidings_launcher::node_lock::is_paused;
+use tidings_launcher::node_lock::is_suspended;
 use tidings_types::id::NodeId;
 
 use crate::command::cluster_flags::ClusterFlags;
@@ -181,9 +181,9 @@ async fn remove(
     let with = successor.map(|node| format!(" and replaced by {node}")).unwrap_or_default();
     context.output.one(&removed, |it| format!("{} removed{with}", it.nodes.join(", ")))?;
     if let Some(mut cluster) = context.own_cluster() {
-        // A removed node ends by itself, unless it is paused.
+        // A removed node ends by itself, unless it is suspended.
         for node in cluster.nodes().into_iter().filter(|node| nodes.contains(&node.id)) {
-            if node.process().is_some_and(is_paused) {
+            if node.process().is_some_and(is_suspended) {
                 node.daemon().signal(Signal::KILL)?;
             }
         }

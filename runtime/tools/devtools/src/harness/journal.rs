@@ -81,7 +81,7 @@ struct NodeJournal {
     is_connected: bool,
     /// Handler calls of the current process.
     n_started: u64,
-    pause: Option<Pause>,
+    suspension: Option<Suspension>,
     /// The groups for which its processes have handlers.
     groups: BTreeSet<String>,
     /// Whether its program was replaced.
@@ -90,7 +90,7 @@ struct NodeJournal {
 
 /// The last time that a process was stopped and continued.
 #[derive(Debug)]
-struct Pause {
+struct Suspension {
     since_us: u64,
     until_us: u64,
     /// Workers that have written a line since.
@@ -181,7 +181,7 @@ impl Journal {
             inner.recorder.record(HistoryEvent::Up { node });
             let of_node = inner.node(node);
             (of_node.incarnation, of_node.is_running) = (of_node.incarnation + 1, true);
-            (of_node.pause, of_node.n_started) = (None, 0);
+            (of_node.suspension, of_node.n_started) = (None, 0);
             of_node.incarnation
         });
         self.set_address(node, Address { incarnation, port: None });
@@ -215,8 +215,8 @@ impl Journal {
 
     /// A process of this node was continued, after it was stopped at this time.
     pub(super) fn resumed(&self, node: u32, since_us: u64) {
-        let pause = Pause { since_us, until_us: now_us(), workers: BTreeSet::new() };
-        self.lock(|inner| inner.node(node).pause = Some(pause));
+        let suspension = Suspension { since_us, until_us: now_us(), workers: BTreeSet::new() };
+        self.lock(|inner| inner.node(node).suspension = Some(suspension));
     }
 
     /// The process of this node has ended: waits for the rest of its journal.
@@ -411,14 +411,16 @@ impl Inner {
 
 impl NodeJournal {
     /// When a worker may have decided to start the event whose line has this time: if its process was
-    /// stopped between the two, before the pause. Only a fencing token can stop such a handler.
+    /// stopped between the two, before the suspension. Only a fencing token can stop such a handler.
     fn decided_at(&mut self, worker: u64, at_us: u64) -> u64 {
-        let Some(pause) = self.pause.as_mut().filter(|pause| pause.until_us <= at_us) else {
+        let Some(suspension) =
+            self.suspension.as_mut().filter(|suspension| suspension.until_us <= at_us)
+        else {
             return at_us;
         };
-        let is_first = pause.workers.insert(worker);
-        let was_stopped = is_first && at_us < pause.until_us + DECISION_US;
-        if was_stopped { pause.since_us } else { at_us }
+        let is_first = suspension.workers.insert(worker);
+        let was_stopped = is_first && at_us < suspension.until_us + DECISION_US;
+        if was_stopped { suspension.since_us } else { at_us }
     }
 }
 
@@ -482,10 +484,10 @@ mod tests {
     /// A handler whose process was stopped right before it wrote its line counts from then on. The
     /// next one of the same worker had to ask again whether it may start.
     #[test]
-    fn one_late_start_of_a_worker_was_decided_before_the_pause() {
+    fn one_late_start_of_a_worker_was_decided_before_the_suspension() {
         let (since_us, until_us) = (1_000_000, 2_500_000);
-        let pause = Some(Pause { since_us, until_us, workers: BTreeSet::new() });
-        let mut node = NodeJournal { pause, ..NodeJournal::default() };
+        let suspension = Some(Suspension { since_us, until_us, workers: BTreeSet::new() });
+        let mut node = NodeJournal { suspension, ..NodeJournal::default() };
         assert_eq!(node.decided_at(1, 900_000), 900_000);
         assert_eq!(node.decided_at(1, 2_500_100), since_us);
         assert_eq!(node.decided_at(1, 2_500_200), 2_500_200);

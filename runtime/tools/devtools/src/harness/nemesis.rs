@@ -91,7 +91,7 @@ pub(super) enum NodeFailure {
     NotResumed { group: &'static str, waited: Duration },
 }
 
-/// Controls the nodes and instances under test: starts, kills, pauses and restarts them.
+/// Controls the nodes and instances under test: starts, kills, suspends and restarts them.
 pub(super) struct Nemesis {
     pub(super) journal: Journal,
     pub(super) recorder: Recorder,
@@ -205,8 +205,8 @@ impl Nemesis {
     ) -> Result<String, NodeFailure> {
         let name = self.name(node);
         let (what, returned) = match fault {
-            Fault::Pause { lasts } => {
-                let since_us = self.pause(node, lasts).await?;
+            Fault::Suspend { lasts } => {
+                let since_us = self.suspend(node, lasts).await?;
                 self.journal.resumed(node, since_us);
                 self.node(node).process.as_ref().map(NodeProcess::resume).transpose()?;
                 return Ok(format!("{name}  SIGSTOP for {} ms", lasts.as_millis()));
@@ -257,8 +257,8 @@ impl Nemesis {
                 let returned = self.kill_and_restart(&[node], down, what, acks).await?;
                 ("SIGKILL twice, once at startup", returned)
             }
-            Fault::KillInPause { lasts } => {
-                self.pause(node, lasts).await?;
+            Fault::KillSuspended { lasts } => {
+                self.suspend(node, lasts).await?;
                 let (what, down) = ("kill in a pause", Duration::ZERO);
                 ("SIGSTOP, then SIGKILL", self.kill_and_restart(&[node], down, what, acks).await?)
             }
@@ -416,9 +416,9 @@ impl Nemesis {
     }
 
     /// Stops a process with a signal, and returns when that was.
-    async fn pause(&mut self, node: u32, lasts: Duration) -> Result<u64, NodeFailure> {
+    async fn suspend(&mut self, node: u32, lasts: Duration) -> Result<u64, NodeFailure> {
         let since_us = now_us();
-        self.node(node).process.as_ref().map(NodeProcess::pause).transpose()?;
+        self.node(node).process.as_ref().map(NodeProcess::suspend).transpose()?;
         self.fault(node, "pause");
         sleep(lasts).await;
         Ok(since_us)

@@ -8,8 +8,8 @@ use tidings_types::seam::{Rng, SplitMix};
 
 /// No fault starts this shortly before the end of the load, because it needs load to show anything.
 const LAST_BEFORE_END: Duration = Duration::from_millis(300);
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(1_500);
+const SUSPENSION_MIN: Duration = Duration::from_millis(20);
+const SUSPENSION_MAX: Duration = Duration::from_millis(1_500);
 /// Longest time that a killed node of a cluster stays down.
 const DOWN_MAX: Duration = Duration::from_secs(3);
 /// Longest time from a process start to a kill during the start.
@@ -42,9 +42,9 @@ pub enum Fault {
     /// SIGKILL, restart, and another SIGKILL this long after the process started.
     KillInStart { after: Duration },
     /// SIGSTOP, and SIGCONT after this time.
-    Pause { lasts: Duration },
+    Suspend { lasts: Duration },
     /// SIGSTOP, and SIGKILL after this time.
-    KillInPause { lasts: Duration },
+    KillSuspended { lasts: Duration },
     /// SIGTERM, and a restart after this time, as for an update.
     Restart { down: Duration },
     /// The next node joins the cluster.
@@ -100,7 +100,7 @@ pub enum Victim {
     Turn(u64),
 }
 
-/// Which processes are killed, paused and cut off.
+/// Which processes are killed, suspended and cut off.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     Leader,
@@ -117,9 +117,9 @@ pub struct Faults {
     pub n_nodes: u16,
     pub kill_interval: Duration,
     pub kill_all_interval: Duration,
-    pub pause_interval: Duration,
-    /// How long each pause lasts; varied if it is zero.
-    pub pause: Duration,
+    pub suspension_interval: Duration,
+    /// How long each suspension lasts; varied if it is zero.
+    pub suspension: Duration,
     pub restart_interval: Duration,
     /// How long a node stays down when it is restarted.
     pub restart_down: Duration,
@@ -137,7 +137,8 @@ pub struct Faults {
 
 /// All faults for a load of this duration, in order.
 pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
-    let Faults { n_nodes, kill_interval, kill_all_interval, pause_interval, role, .. } = faults;
+    let Faults { n_nodes, kill_interval, kill_all_interval, suspension_interval, role, .. } =
+        faults;
     let mut rng = SplitMix::new(seed);
     let mut planned = Vec::new();
     for at in moments(&mut rng, wall, kill_interval) {
@@ -159,16 +160,20 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
         };
         planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
     }
-    for at in moments(&mut rng, wall, pause_interval) {
-        if !faults.pause.is_zero() {
-            let (fault, victim) = (Fault::Pause { lasts: faults.pause }, victim(&mut rng, role));
+    for at in moments(&mut rng, wall, suspension_interval) {
+        if !faults.suspension.is_zero() {
+            let (fault, victim) =
+                (Fault::Suspend { lasts: faults.suspension }, victim(&mut rng, role));
             planned.push(ScheduledFault { at, fault, victim });
             continue;
         }
-        let longest = PAUSE_MAX.min(pause_interval.max(PAUSE_MIN));
-        let lasts = between(&mut rng, PAUSE_MIN, longest);
-        let fault =
-            if rng.below(5) == 0 { Fault::KillInPause { lasts } } else { Fault::Pause { lasts } };
+        let longest = SUSPENSION_MAX.min(suspension_interval.max(SUSPENSION_MIN));
+        let lasts = between(&mut rng, SUSPENSION_MIN, longest);
+        let fault = if rng.below(5) == 0 {
+            Fault::KillSuspended { lasts }
+        } else {
+            Fault::Suspend { lasts }
+        };
         planned.push(ScheduledFault { at, fault, victim: victim(&mut rng, role) });
     }
     planned.extend(changes(&mut rng, wall, faults));
@@ -192,7 +197,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
             "--kill-every"
         }
         Fault::KillAll | Fault::KillAllInstances { .. } => "--kill-all-every",
-        Fault::Pause { .. } | Fault::KillInPause { .. } => "--pause-every",
+        Fault::Suspend { .. } | Fault::KillSuspended { .. } => "--pause-every",
         Fault::Restart { down: Duration::ZERO } => "--restart-rolling",
         Fault::Restart { .. } => "--join-every",
         Fault::Join => "--grow-to",
@@ -206,7 +211,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
     let asked = [
         (faults.kill_interval, "--kill-every"),
         (faults.kill_all_interval, "--kill-all-every"),
-        (faults.pause_interval, "--pause-every"),
+        (faults.suspension_interval, "--pause-every"),
         (faults.restart_interval, flag(Fault::Restart { down: faults.restart_down })),
         (faults.replace_interval, "--replace-every"),
         (faults.partition_interval, "--partition-every"),
@@ -321,8 +326,8 @@ mod tests {
         n_nodes: 1,
         kill_interval: Duration::ZERO,
         kill_all_interval: Duration::ZERO,
-        pause_interval: Duration::ZERO,
-        pause: Duration::ZERO,
+        suspension_interval: Duration::ZERO,
+        suspension: Duration::ZERO,
         restart_interval: Duration::ZERO,
         restart_down: Duration::ZERO,
         replace_interval: Duration::ZERO,
@@ -336,7 +341,7 @@ mod tests {
     };
     const MANY: Faults = Faults {
         kill_interval: Duration::from_secs(3),
-        pause_interval: Duration::from_secs(5),
+        suspension_interval: Duration::from_secs(5),
         ..NONE
     };
 
@@ -351,17 +356,20 @@ mod tests {
     /// For many seeds, all requested kinds of faults occur, within the load and in order.
     #[test]
     fn schedules_hold_what_was_asked_for() {
-        let (mut n_kills_in_pause, down) = (0, Duration::ZERO);
+        let (mut n_kills_in_suspension, down) = (0, Duration::ZERO);
         for seed in 0..200 {
             let planned = plan(seed, 120 * SECOND, MANY);
             assert!(planned.is_sorted_by_key(|planned| planned.at));
             assert!(planned.iter().all(|planned| planned.at < 120 * SECOND));
-            let is_pause = |fault| matches!(fault, Fault::Pause { .. } | Fault::KillInPause { .. });
-            let is_in_pause = |fault| matches!(fault, Fault::KillInPause { .. });
-            n_kills_in_pause += planned.iter().filter(|planned| is_in_pause(planned.fault)).count();
-            let n_pauses = planned.iter().filter(|planned| is_pause(planned.fault)).count();
-            assert!((18..=33).contains(&n_pauses), "{n_pauses}");
-            assert!((32..=55).contains(&(planned.len() - n_pauses)), "{}", planned.len());
+            let is_suspension =
+                |fault| matches!(fault, Fault::Suspend { .. } | Fault::KillSuspended { .. });
+            let is_in_suspension = |fault| matches!(fault, Fault::KillSuspended { .. });
+            n_kills_in_suspension +=
+                planned.iter().filter(|planned| is_in_suspension(planned.fault)).count();
+            let n_suspensions =
+                planned.iter().filter(|planned| is_suspension(planned.fault)).count();
+            assert!((18..=33).contains(&n_suspensions), "{n_suspensions}");
+            assert!((32..=55).contains(&(planned.len() - n_suspensions)), "{}", planned.len());
             for fault in [Fault::Kill { down }, Fault::KillAfterAck { down }] {
                 assert!(
                     planned.iter().any(|planned| planned.fault == fault),
@@ -369,7 +377,7 @@ mod tests {
                 );
             }
         }
-        assert!((700..1_300).contains(&n_kills_in_pause), "{n_kills_in_pause}");
+        assert!((700..1_300).contains(&n_kills_in_suspension), "{n_kills_in_suspension}");
     }
 
     /// Both versions run side by side for a while, so that other faults hit a mixed group.
@@ -389,7 +397,7 @@ mod tests {
     #[test]
     fn nothing_is_planned_unasked() {
         assert_eq!(plan(1, 60 * SECOND, NONE), []);
-        let often = Faults { kill_interval: SECOND, pause_interval: SECOND, ..NONE };
+        let often = Faults { kill_interval: SECOND, suspension_interval: SECOND, ..NONE };
         assert_eq!(plan(1, SECOND / 2, often), []);
     }
 

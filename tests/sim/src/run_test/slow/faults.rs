@@ -76,15 +76,18 @@ fn all_are_killed_at_once() {
     }
 }
 
-/// The leader is paused for 0.3, 2 and 5 s. Afterwards it must acknowledge nothing that the other
+/// The leader is suspended for 0.3, 2 and 5 s. Afterwards it must acknowledge nothing that the other
 /// nodes do not have, and its workers must settle no events that were reassigned.
 #[test]
 #[ignore = "slow"]
-fn leader_is_paused() {
-    let pause = |at, for_us| (at, Fault::Pause(FaultTarget::Leader, for_us));
-    let faults =
-        [pause(SECOND, 300 * MS), pause(2 * SECOND, 2 * SECOND), pause(5 * SECOND, 5 * SECOND)];
-    assert!(run_faults(3, unchanged, &faults).pauses == 12);
+fn leader_is_suspended() {
+    let suspend = |at, for_us| (at, Fault::Suspend(FaultTarget::Leader, for_us));
+    let faults = [
+        suspend(SECOND, 300 * MS),
+        suspend(2 * SECOND, 2 * SECOND),
+        suspend(5 * SECOND, 5 * SECOND),
+    ];
+    assert!(run_faults(3, unchanged, &faults).suspensions == 12);
 }
 
 /// Single writes take 5 s, under more load than fits into a segment. The process and the leader
@@ -121,21 +124,21 @@ fn all_nodes_lose_power() {
     }
 }
 
-/// Two of five nodes are paused, another node with the newest entries loses power, and then the
-/// other two are paused. Events acknowledged by three nodes must survive in every majority.
+/// Two of five nodes are suspended, another node with the newest entries loses power, and then the
+/// other two are suspended. Events acknowledged by three nodes must survive in every majority.
 #[test]
 #[ignore = "slow"]
-fn pause_two_power_off_one_pause_two() {
+fn suspend_two_power_off_one_suspend_two() {
     let at_time = |at: u64, fault| (at * 100 * MS, fault);
     let faults = [
-        at_time(20, Fault::Pause(FaultTarget::Node(0), 1_500 * MS)),
-        at_time(20, Fault::Pause(FaultTarget::Node(1), 1_500 * MS)),
+        at_time(20, Fault::Suspend(FaultTarget::Node(0), 1_500 * MS)),
+        at_time(20, Fault::Suspend(FaultTarget::Node(1), 1_500 * MS)),
         at_time(33, Fault::Power(FaultTarget::Node(2), 200 * MS)),
-        at_time(35, Fault::Pause(FaultTarget::Node(3), 3_000 * MS)),
-        at_time(35, Fault::Pause(FaultTarget::Node(4), 3_000 * MS)),
+        at_time(35, Fault::Suspend(FaultTarget::Node(3), 3_000 * MS)),
+        at_time(35, Fault::Suspend(FaultTarget::Node(4), 3_000 * MS)),
     ];
     let stats = run_faults(5, unchanged, &faults);
-    assert!(stats.pauses == 16 && stats.powercuts == 4, "{stats:?}");
+    assert!(stats.suspensions == 16 && stats.powercuts == 4, "{stats:?}");
 }
 
 /// The leader is cut off. It must acknowledge nothing, and the other nodes must elect a new leader.
@@ -322,7 +325,7 @@ fn silent_instances_blame_no_event() {
     let one = FaultTarget::Instance;
     let faults = [
         (SECOND, Fault::Cut(Cut::Alone(one), 2 * SECOND)),
-        (4 * SECOND, Fault::Pause(one, 2 * SECOND)),
+        (4 * SECOND, Fault::Suspend(one, 2 * SECOND)),
         (6 * SECOND, Fault::Power(one, 100 * MS)),
     ];
     let stats = run_faults(1, on_instances, &faults);

@@ -18,7 +18,7 @@ use crate::harness::inspect::{PAGE_EVENTS, Page};
 use crate::harness::load::Address;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A node that needs longer for a page may be paused or cut off.
+/// A node that needs longer for a page may be suspended or cut off.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without progress, an unsettled event is stuck and a pending timer is lost.
 const PATIENCE: Duration = Duration::from_secs(60);
