@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
+use tidings::metadata::Metadata;
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::NodeInternals;
@@ -323,6 +324,49 @@ async fn one_event_of_a_batch_fails_alone() {
     assert!(position("alone") < position("behind"), "{batches:?}");
     assert!(node.dead_letters().await.is_empty());
     assert_eq!(node.published::<Done>().await.len(), 4, "{batches:?}");
+}
+
+/// Notes the metadata that its two kinds of handler get.
+struct Describer(Seen);
+
+impl Service for Describer {
+    const GROUP: &'static str = "describer";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::asked).on(Self::done)
+    }
+}
+
+impl Describer {
+    async fn asked(&mut self, batch: Batch<Asked>, _: &mut BatchCx) -> Handled {
+        batch.iter().for_each(|item| self.describe(item));
+        Ok(())
+    }
+
+    async fn done(&mut self, _: Done, cx: &mut Cx) -> Handled {
+        self.describe(cx);
+        Ok(())
+    }
+
+    fn describe(&self, event: &Metadata) {
+        let position = format!("{}/{}/{}", event.topic(), event.partition(), event.offset());
+        see(&self.0, format!("{} at {position}", event.event_type()));
+    }
+}
+
+/// One function must serve the items of a batch and `Cx`, and each item must have its own position.
+#[tokio::test(start_paused = true)]
+async fn items_of_a_batch_have_the_metadata_of_single_events() {
+    let seen_by = Seen::default();
+    let handlers = Arc::clone(&seen_by);
+    let node = TestNode::start(move || Describer(Arc::clone(&handlers))).await;
+    node.publisher().publish_all(&[ask("ann", "a"), ask("ann", "b")]).await.unwrap();
+    node.publish(Done { who: "ann".to_owned(), attempt: 1 }).await;
+    node.wait_until_settled("describer").await;
+    assert_eq!(
+        seen(&seen_by),
+        ["job.asked.v1 at jobs/0/0", "job.asked.v1 at jobs/0/1", "job.done.v1 at done/0/0"]
+    );
 }
 
 /// If a whole batch fails, each event must be retried alone, so that only the one that fails alone
