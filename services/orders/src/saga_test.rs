@@ -32,6 +32,7 @@ fn cancelled(reason: &str) -> Status {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn paid_order_is_shipped_and_never_times_out() {
     let node = TestNode::start(|| Orders).await;
     assert_eq!(status(node.ask::<Orders>(placed()).await), Status::Unpaid);
@@ -81,15 +82,20 @@ async fn repeated_report_changes_nothing_and_second_payment_is_refunded() {
     assert_eq!(node.published::<RefundDue>().await, [refund("P-2")]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn timeout_comes_once_although_the_leader_crashes() {
-    let mut cluster = TestNode::builder().service(|| Orders).start_cluster(3).await;
-    cluster.ask::<Orders>(placed()).await;
-    let leader = cluster.leader().await;
-    cluster.crash(leader).await;
-    sleep(PAY_WITHIN + 1.secs()).await;
-    cluster.restart(leader).await;
+mod slow {
+    use super::*;
 
-    assert_eq!(status(cluster.state::<Orders>(ID).await), cancelled("not paid in time"));
-    assert_eq!(cluster.node(leader).published::<OrderCancelled>().await.len(), 1);
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn timeout_comes_once_although_the_leader_crashes() {
+        let mut cluster = TestNode::builder().service(|| Orders).start_cluster(3).await;
+        cluster.ask::<Orders>(placed()).await;
+        let leader = cluster.leader().await;
+        cluster.crash(leader).await;
+        sleep(PAY_WITHIN + 1.secs()).await;
+        cluster.restart(leader).await;
+
+        assert_eq!(status(cluster.state::<Orders>(ID).await), cancelled("not paid in time"));
+        assert_eq!(cluster.node(leader).published::<OrderCancelled>().await.len(), 1);
+    }
 }

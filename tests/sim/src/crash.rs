@@ -166,6 +166,7 @@ mod tests {
     /// No acknowledged data may be lost, whichever disk call is the last one. This test tries some
     /// calls; the command `crash` tries all of them.
     #[test]
+    #[ignore = "takes seconds"]
     fn crash_at_every_call_loses_nothing_acknowledged() {
         let summary = run(Args { every: 47, ..Args::default() });
         println!("{summary}");

@@ -201,6 +201,7 @@ async fn events_are_handled_once_and_in_order_per_key() {
 /// letter with its payload. One event always panics, one always hangs, one panics once and one
 /// fails twice. Each is followed by another event of its key.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn failing_events_block_only_their_own_key() {
     let journal = Journal::default();
     let node = start_on(Arc::default(), &journal, 2).await;

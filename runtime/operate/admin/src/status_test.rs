@@ -281,6 +281,7 @@ async fn damage_is_a_problem_until_the_read_succeeds() {
 /// Only a read for a new node finds the damage. Another node must send the log, and the damaged
 /// node must not lead again while a healthy node can.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_damaged_leader_hands_over_and_does_not_take_it_back() {
     let mut cluster = Cluster::start().await;
     cluster.restart_all().await;

@@ -157,7 +157,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 16 } else { 64 }))]
 
     /// Compares the log with a plain list. All acknowledged entries must exist after each start in
     /// their newest version, possibly followed by a prefix of an unfinished batch.

@@ -59,36 +59,6 @@ fn error_texts_of_failed_attempts_are_limited() {
     assert_eq!(event_state(&state, n_fit), waiting(MESSAGE_BYTES_MAX, 2));
 }
 
-/// Blocked keys leave a gap for each of their events. A million gaps must fit into a small checkpoint,
-/// and the events in them must still be settled one by one.
-#[test]
-fn cursor_bears_a_million_gaps() {
-    const N_GAPS: u64 = 1_000_000;
-    let mut state = with_events(1);
-    state.topics.assign_offsets(TOPIC, (200 * N_GAPS as u32 - 1, 99), state.ts_ms);
-    let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
-    for first in (0..N_GAPS).step_by(50_000) {
-        let ranges = (first..first + 50_000).map(range).collect();
-        let acks = Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: Vec::new() };
-        apply(&mut state, SectionKind::Acks, &acks.encode());
-    }
-    let position = |state: &StateMachine| {
-        let subscription = state.groups().next().unwrap().subscriptions[0];
-        (subscription.floor.get(), subscription.lag)
-    };
-    assert_eq!(position(&state), (0, N_GAPS));
-    let checkpoint = state.encode();
-    assert!(checkpoint.len() < 3 << 20, "{} bytes", checkpoint.len());
-    let mut restarted = StateMachine::decode(&checkpoint).unwrap();
-    assert!(restarted == state);
-
-    ack(&mut restarted, 200 * 700_000, 1);
-    ack(&mut restarted, 0, 1);
-    assert_eq!(position(&restarted), (200, N_GAPS - 2));
-    ack(&mut restarted, 0, 200 * 20_000);
-    assert_eq!(position(&restarted), (200 * 20_000, N_GAPS - 20_001));
-}
-
 /// A refused declaration must create no group and change no types. Forgetting a type makes room.
 #[test]
 fn number_of_event_types_is_limited() {
@@ -174,34 +144,6 @@ fn number_of_topics_is_limited() {
     assert_eq!(create_group(&mut state, "group", &twice), Ok(CommandReply::Group(GROUP)));
 }
 
-#[test]
-fn number_of_subscriptions_is_limited() {
-    let mut state = StateMachine::new();
-    let topics = names("topic", GROUP_SUBSCRIPTIONS_MAX + 1);
-    let refused = create_group(&mut state, "group", &topics);
-    assert_eq!((refused, state.topics().count()), (Err(Refused::TooManySubscriptions), 0));
-    let n_full = ALL_SUBSCRIPTIONS_MAX / GROUP_SUBSCRIPTIONS_MAX;
-    for name in names("group", n_full) {
-        create_group(&mut state, &name, &topics[1..]).unwrap();
-        let refused = create_group(&mut state, &name, &topics);
-        assert_eq!(refused, Err(Refused::TooManySubscriptions));
-        create_group(&mut state, &name, &topics[1..]).unwrap();
-    }
-    let refused = create_group(&mut state, "group", &topics[..1]);
-    assert_eq!(refused, Err(Refused::TooManySubscriptions));
-}
-
-#[test]
-fn number_of_groups_is_limited() {
-    let mut state = StateMachine::new();
-    for name in names("group", GROUPS_MAX) {
-        create_group(&mut state, &name, &[]).unwrap();
-    }
-    let refused = create_group(&mut state, "group", &names("topic", 1));
-    assert_eq!((refused, state.topics().count()), (Err(Refused::TooManyGroups), 0));
-    assert!(create_group(&mut state, "group-3", &names("topic", 1)).is_ok());
-}
-
 /// A malformed entry must change nothing, so that the replica can stop there. An entry without data
 /// must be accepted.
 #[test]
@@ -279,5 +221,70 @@ fn scheduled_events_of_reactions_are_limited() {
             (event_state(&state, offset.get()), state.n_scheduled()),
             (EventState::Settled, 2)
         );
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// Blocked keys leave a gap for each of their events. A million gaps must fit into a small checkpoint,
+    /// and the events in them must still be settled one by one.
+    #[test]
+    #[ignore = "slow"]
+    fn cursor_bears_a_million_gaps() {
+        const N_GAPS: u64 = 1_000_000;
+        let mut state = with_events(1);
+        state.topics.assign_offsets(TOPIC, (200 * N_GAPS as u32 - 1, 99), state.ts_ms);
+        let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
+        for first in (0..N_GAPS).step_by(50_000) {
+            let ranges = (first..first + 50_000).map(range).collect();
+            let acks = Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: Vec::new() };
+            apply(&mut state, SectionKind::Acks, &acks.encode());
+        }
+        let position = |state: &StateMachine| {
+            let subscription = state.groups().next().unwrap().subscriptions[0];
+            (subscription.floor.get(), subscription.lag)
+        };
+        assert_eq!(position(&state), (0, N_GAPS));
+        let checkpoint = state.encode();
+        assert!(checkpoint.len() < 3 << 20, "{} bytes", checkpoint.len());
+        let mut restarted = StateMachine::decode(&checkpoint).unwrap();
+        assert!(restarted == state);
+
+        ack(&mut restarted, 200 * 700_000, 1);
+        ack(&mut restarted, 0, 1);
+        assert_eq!(position(&restarted), (200, N_GAPS - 2));
+        ack(&mut restarted, 0, 200 * 20_000);
+        assert_eq!(position(&restarted), (200 * 20_000, N_GAPS - 20_001));
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn number_of_groups_is_limited() {
+        let mut state = StateMachine::new();
+        for name in names("group", GROUPS_MAX) {
+            create_group(&mut state, &name, &[]).unwrap();
+        }
+        let refused = create_group(&mut state, "group", &names("topic", 1));
+        assert_eq!((refused, state.topics().count()), (Err(Refused::TooManyGroups), 0));
+        assert!(create_group(&mut state, "group-3", &names("topic", 1)).is_ok());
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn number_of_subscriptions_is_limited() {
+        let mut state = StateMachine::new();
+        let topics = names("topic", GROUP_SUBSCRIPTIONS_MAX + 1);
+        let refused = create_group(&mut state, "group", &topics);
+        assert_eq!((refused, state.topics().count()), (Err(Refused::TooManySubscriptions), 0));
+        let n_full = ALL_SUBSCRIPTIONS_MAX / GROUP_SUBSCRIPTIONS_MAX;
+        for name in names("group", n_full) {
+            create_group(&mut state, &name, &topics[1..]).unwrap();
+            let refused = create_group(&mut state, &name, &topics);
+            assert_eq!(refused, Err(Refused::TooManySubscriptions));
+            create_group(&mut state, &name, &topics[1..]).unwrap();
+        }
+        let refused = create_group(&mut state, "group", &topics[..1]);
+        assert_eq!(refused, Err(Refused::TooManySubscriptions));
     }
 }

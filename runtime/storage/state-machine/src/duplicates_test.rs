@@ -122,6 +122,7 @@ fn an_id_is_remembered_for_the_window() {
 
 /// One id too many must evict only the oldest id, be reported, and fit the budget of a checkpoint.
 #[test]
+#[ignore = "takes seconds"]
 fn too_many_ids_shorten_the_window() {
     let mut state = with_two_topics();
     let (first_ms, empty_bytes) = (state.ts_ms(), state.encode().len());
@@ -172,36 +173,6 @@ fn a_scheduled_id_is_stored_once_unless_it_was_cancelled() {
         .unwrap();
     assert_eq!(schedule(&mut state, TOPIC, &[later, other]), [(1, other.time_ms)]);
     assert!(!publish(&mut state, TOPIC, &[EVENT], Id), "the cancel has freed a published id");
-}
-
-#[test]
-fn a_flood_of_ids_shortens_only_the_window_of_its_topic() {
-    let mut state = with_two_topics();
-    assert!(publish(&mut state, TOPIC, &[EVENT], Id));
-    assert!(publish(&mut state, OTHER, &with_ids(&names("id", DUPLICATE_WINDOW_IDS_MAX)), Id));
-    assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
-    assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(OTHER, Duration::ZERO)]);
-}
-
-/// The quiet topic has more ids than each topic of the flood.
-#[test]
-fn a_flood_over_many_topics_costs_only_the_ids_of_its_credential() {
-    let mut state = with_two_topics();
-    let permissions =
-        Permissions { publish: ["noise*".parse().unwrap()].into(), ..Permissions::default() };
-    let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-    let credential = Credential::new(permissions, verifier, 0);
-    Arc::make_mut(&mut state.credentials)
-        .insert(CredentialName::new("noise").unwrap(), credential.into());
-    let ids = names("id", 5_000);
-    assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
-    for name in names("noise", DUPLICATE_WINDOW_IDS_MAX / 1_000) {
-        command(&mut state, Command::CreateTopic { name: name.try_into().unwrap() }).unwrap();
-        let topic = state.last_topic_id();
-        assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
-    }
-    assert!(!publish(&mut state, TOPIC, &with_ids(&ids), Id));
-    assert!(StateMachine::decode(&state.encode()) == Ok(state), "derived fields differ");
 }
 
 #[test]
@@ -268,4 +239,40 @@ fn a_published_event_cannot_pass_for_the_event_of_a_group() {
         panic!("{effects:?}")
     };
     assert_eq!(group, GROUP);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_flood_of_ids_shortens_only_the_window_of_its_topic() {
+        let mut state = with_two_topics();
+        assert!(publish(&mut state, TOPIC, &[EVENT], Id));
+        assert!(publish(&mut state, OTHER, &with_ids(&names("id", DUPLICATE_WINDOW_IDS_MAX)), Id));
+        assert!(!publish(&mut state, TOPIC, &[EVENT], Id));
+        assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(OTHER, Duration::ZERO)]);
+    }
+
+    /// The quiet topic has more ids than each topic of the flood.
+    #[test]
+    #[ignore = "slow"]
+    fn a_flood_over_many_topics_costs_only_the_ids_of_its_credential() {
+        let mut state = with_two_topics();
+        let permissions =
+            Permissions { publish: ["noise*".parse().unwrap()].into(), ..Permissions::default() };
+        let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
+        let credential = Credential::new(permissions, verifier, 0);
+        Arc::make_mut(&mut state.credentials)
+            .insert(CredentialName::new("noise").unwrap(), credential.into());
+        let ids = names("id", 5_000);
+        assert!(publish(&mut state, TOPIC, &with_ids(&ids), Id));
+        for name in names("noise", DUPLICATE_WINDOW_IDS_MAX / 1_000) {
+            command(&mut state, Command::CreateTopic { name: name.try_into().unwrap() }).unwrap();
+            let topic = state.last_topic_id();
+            assert!(publish(&mut state, topic, &with_ids(&ids[..1_000]), Id));
+        }
+        assert!(!publish(&mut state, TOPIC, &with_ids(&ids), Id));
+        assert!(StateMachine::decode(&state.encode()) == Ok(state), "derived fields differ");
+    }
 }

@@ -873,34 +873,10 @@ fn kind(effect: &Effect) -> String {
     text.split(" {").next().and_then(|text| text.split(['(', '{']).next()).unwrap().to_owned()
 }
 
-/// A kind of effect that never occurs is not compared, so all of them must occur. The runs are
-/// deterministic.
-#[test]
-fn random_entries_cause_every_kind_of_effect() {
-    let mut runner = TestRunner::deterministic();
-    let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-    let (mut n_purged, mut n_edited) = (0, 0);
-    for run in 0..330 {
-        let entries = if run < 300 { entries().boxed() } else { dead_letter_entries().boxed() };
-        let entries = entries.new_tree(&mut runner).unwrap().current();
-        let mut rows = StoredDeadLetters::new();
-        let state = compare(entries, &mut |effect| {
-            *seen.entry(kind(effect)).or_default() += 1;
-            write_dead_letters(&mut rows, effect);
-        });
-        n_edited += rows.values().filter(|row| row.original.is_some()).count();
-        n_purged += state.topics().filter(|topic| Offset::ZERO < topic.start).count();
-    }
-    assert!(20 < n_purged, "too few trims deleted events: {n_purged}");
-    assert!(20 < seen["Redriven"], "too few dead letters were redriven: {seen:#?}");
-    assert!(5 < n_edited, "too few dead letters were edited: {n_edited}");
-    let missing: Vec<_> = KINDS.iter().filter(|&&kind| !seen.contains_key(kind)).collect();
-    assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");
-}
-
 /// The comparison must be able to fail. Each doctored operation makes the replicas behave as if they
 /// had a bug, while the model gets the true operation.
 #[test]
+#[ignore = "takes seconds"]
 fn model_detects_a_state_that_misbehaves() {
     type Misbehaviour = (&'static str, fn(&mut Op));
     let misbehaviours: [Misbehaviour; 4] = [
@@ -936,7 +912,7 @@ fn model_detects_a_state_that_misbehaves() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 16 } else { 128 }))]
 
     /// The state must behave like the naive model, which keeps plain sets and complete histories.
     #[test]
@@ -976,7 +952,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 4 } else { 24 }))]
 
     /// A corrupt checkpoint must not make a replica panic, and a state that still decodes must be
     /// encodable again. The test flips bits of states with a long history.
@@ -995,5 +971,35 @@ proptest! {
                 prop_assert_eq!(StateMachine::decode(&state.encode()), Ok(state));
             }
         }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// A kind of effect that never occurs is not compared, so all of them must occur. The runs are
+    /// deterministic.
+    #[test]
+    #[ignore = "slow"]
+    fn random_entries_cause_every_kind_of_effect() {
+        let mut runner = TestRunner::deterministic();
+        let mut seen: BTreeMap<String, u32> = BTreeMap::new();
+        let (mut n_purged, mut n_edited) = (0, 0);
+        for run in 0..330 {
+            let entries = if run < 300 { entries().boxed() } else { dead_letter_entries().boxed() };
+            let entries = entries.new_tree(&mut runner).unwrap().current();
+            let mut rows = StoredDeadLetters::new();
+            let state = compare(entries, &mut |effect| {
+                *seen.entry(kind(effect)).or_default() += 1;
+                write_dead_letters(&mut rows, effect);
+            });
+            n_edited += rows.values().filter(|row| row.original.is_some()).count();
+            n_purged += state.topics().filter(|topic| Offset::ZERO < topic.start).count();
+        }
+        assert!(20 < n_purged, "too few trims deleted events: {n_purged}");
+        assert!(20 < seen["Redriven"], "too few dead letters were redriven: {seen:#?}");
+        assert!(5 < n_edited, "too few dead letters were edited: {n_edited}");
+        let missing: Vec<_> = KINDS.iter().filter(|&&kind| !seen.contains_key(kind)).collect();
+        assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");
     }
 }

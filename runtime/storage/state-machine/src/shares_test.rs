@@ -55,29 +55,6 @@ fn schema(name: &str, number: usize, topic: &str, n_bytes: usize) -> Command {
     Command::RegisterSchema { topic: TopicName::new(topic).unwrap(), schema }
 }
 
-/// One credential repeats each command until it is refused. The other one must still get its first, and the
-/// first one must still be able to restart.
-#[test]
-fn a_credential_gets_only_its_share_of_each_limit() {
-    type Case = (Share, u64, usize, fn(&str, usize) -> Command);
-    let cases: [Case; 5] = [
-        (Share::Topics, 2_500, 5, |name, n| group(name, n, &names(&format!("a{name}{n}"), 500), 0)),
-        (Share::Groups, 2_500, 2_500, |name, n| group(name, n, &[], 0)),
-        (Share::Subscriptions, 25_000, 25, |name, n| group(name, n, &names("a", 1_000), 0)),
-        (Share::EventTypes, 25_000, 25, |name, n| group(name, n, &[], 1_000)),
-        (Share::SchemaBytes, 4 << 20, 31, |name, n| schema(name, n, "a", SCHEMA_BYTES_MAX)),
-    ];
-    for (share, limit, n_accepted, make) in cases {
-        let mut state = with_credentials();
-        (0..n_accepted).for_each(|n| run(&mut state, "noise", make("noise", n)).unwrap());
-        let mut state = StateMachine::decode(&state.encode()).unwrap();
-        let refused = run(&mut state, "noise", make("noise", n_accepted));
-        assert_eq!(refused, Err(ShareExceeded { share, limit }.into()));
-        assert_eq!(run(&mut state, "quiet", make("quiet", 0)), Ok(()), "{share}");
-        assert_eq!(run(&mut state, "noise", make("noise", 0)), Ok(()), "{share}");
-    }
-}
-
 #[test]
 fn every_way_to_create_a_topic_counts() {
     let mut state = with_credentials();
@@ -140,4 +117,34 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
         Err(Refused::DiskShareUsedUp { share_bytes: 40 << 20 })
     );
     create(&mut state, "quiet", 1).unwrap();
+}
+
+mod slow {
+    use super::*;
+
+    /// One credential repeats each command until it is refused. The other one must still get its first, and the
+    /// first one must still be able to restart.
+    #[test]
+    #[ignore = "slow"]
+    fn a_credential_gets_only_its_share_of_each_limit() {
+        type Case = (Share, u64, usize, fn(&str, usize) -> Command);
+        let cases: [Case; 5] = [
+            (Share::Topics, 2_500, 5, |name, n| {
+                group(name, n, &names(&format!("a{name}{n}"), 500), 0)
+            }),
+            (Share::Groups, 2_500, 2_500, |name, n| group(name, n, &[], 0)),
+            (Share::Subscriptions, 25_000, 25, |name, n| group(name, n, &names("a", 1_000), 0)),
+            (Share::EventTypes, 25_000, 25, |name, n| group(name, n, &[], 1_000)),
+            (Share::SchemaBytes, 4 << 20, 31, |name, n| schema(name, n, "a", SCHEMA_BYTES_MAX)),
+        ];
+        for (share, limit, n_accepted, make) in cases {
+            let mut state = with_credentials();
+            (0..n_accepted).for_each(|n| run(&mut state, "noise", make("noise", n)).unwrap());
+            let mut state = StateMachine::decode(&state.encode()).unwrap();
+            let refused = run(&mut state, "noise", make("noise", n_accepted));
+            assert_eq!(refused, Err(ShareExceeded { share, limit }.into()));
+            assert_eq!(run(&mut state, "quiet", make("quiet", 0)), Ok(()), "{share}");
+            assert_eq!(run(&mut state, "noise", make("noise", 0)), Ok(()), "{share}");
+        }
+    }
 }

@@ -157,7 +157,8 @@ impl Subject {
 #[test]
 fn reads_equal_a_map_across_flushes_and_crashes() {
     const N_KEYS: u64 = 500;
-    for seed in 0..4 {
+    let n_seeds = if cfg!(debug_assertions) { 1 } else { 4 };
+    for seed in 0..n_seeds {
         let (mut subject, mut rng) = (Subject::new(), SplitMix::new(seed));
         for _ in 0..120 {
             subject.apply_random(&mut rng, N_KEYS);

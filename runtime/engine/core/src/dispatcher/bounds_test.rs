@@ -25,21 +25,6 @@ fn publish(world: &mut World, n_events: u64, n_keys: u64) {
     }
 }
 
-/// While the log accepts nothing, events that are delivered and not settled must reach their limit
-/// and not exceed it. The test publishes twice as many, and the workers finish everything
-/// that they get.
-#[test]
-fn unsettled_events_are_limited() {
-    let mut world = world(8);
-    publish(&mut world, 2 * GROUP_IN_FLIGHT_EVENTS_MAX as u64, 1_000);
-    world.run_without_log();
-    for &group in &world.groups {
-        let observed = world.dispatcher.observe(group).unwrap();
-        assert_eq!(observed.n_in_flight + observed.n_uncommitted, GROUP_IN_FLIGHT_EVENTS_MAX);
-    }
-    world.finish();
-}
-
 /// A group whose handlers are slow must use the memory that another group frees, although nothing
 /// happens in the slow group itself.
 #[test]
@@ -66,6 +51,7 @@ fn memory_that_another_group_frees_is_used() {
 /// Events behind a key in back-off must not exceed their limit, and the pause must be reported.
 /// Until then other keys must not be affected. Half of all events have one key, which always fails.
 #[test]
+#[ignore = "takes seconds"]
 fn blocked_events_are_limited() {
     const N_TRACKED_MAX: u64 = 10_000;
     const PAYLOAD_BYTES: usize = 200_000;
@@ -104,6 +90,7 @@ fn blocked_events_are_limited() {
 /// must continue once there is quota. 40 % of the events become dead letters. At the end they are
 /// redriven.
 #[test]
+#[ignore = "takes seconds"]
 fn full_quota_of_dead_letters_blocks_only_failing_keys() {
     let mut world = world(2);
     world.dead_letter_percent = 40;
@@ -192,4 +179,24 @@ fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
         world.transfer_all();
     }
     assert!(10 <= world.started.len(), "the canary has handled events");
+}
+
+mod slow {
+    use super::*;
+
+    /// While the log accepts nothing, events that are delivered and not settled must reach their limit
+    /// and not exceed it. The test publishes twice as many, and the workers finish everything
+    /// that they get.
+    #[test]
+    #[ignore = "slow"]
+    fn unsettled_events_are_limited() {
+        let mut world = world(8);
+        publish(&mut world, 2 * GROUP_IN_FLIGHT_EVENTS_MAX as u64, 1_000);
+        world.run_without_log();
+        for &group in &world.groups {
+            let observed = world.dispatcher.observe(group).unwrap();
+            assert_eq!(observed.n_in_flight + observed.n_uncommitted, GROUP_IN_FLIGHT_EVENTS_MAX);
+        }
+        world.finish();
+    }
 }

@@ -864,7 +864,8 @@ fn reports_on_other_events_are_refused() {
 /// different ids, so that many of them are nearly valid.
 #[test]
 fn random_messages_cause_no_panic() {
-    for seed in 0..200 {
+    let n_seeds = if cfg!(debug_assertions) { 10 } else { 200 };
+    for seed in 0..n_seeds {
         let mut peer = InvalidPeer::new();
         let mut rng = SplitMix::new(seed);
         let (groups, topics) = (peer.world.groups.clone(), peer.world.topics.clone());

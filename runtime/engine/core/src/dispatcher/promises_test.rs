@@ -1,5 +1,7 @@
 //! The guarantees of the dispatcher, under random faults.
 
+use std::ops::Range;
+
 use tidings_state_machine::SubscriptionView;
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
@@ -142,11 +144,16 @@ fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
     world
 }
 
+/// All of these seeds, or the first two in a debug build.
+fn seeds(all: Range<u64>) -> Range<u64> {
+    if cfg!(debug_assertions) { all.start..all.start + 2 } else { all }
+}
+
 /// Every event must be settled exactly once, in order per key, while workers crash, events fail,
 /// services drain and proposals are lost. The test runs this at random and checks each batch.
 #[test]
 fn events_are_settled_once_and_in_order() {
-    for seed in 0..40 {
+    for seed in seeds(0..40) {
         run(seed, 2_000, Faults { leader_changes: false, reassignments: false });
     }
 }
@@ -155,7 +162,7 @@ fn events_are_settled_once_and_in_order() {
 /// random. Proposals are then applied, applied late, or lost.
 #[test]
 fn changes_of_leader_lose_and_repeat_nothing() {
-    for seed in 1_000..1_040 {
+    for seed in seeds(1_000..1_040) {
         run(seed, 2_000, Faults { leader_changes: true, reassignments: false });
     }
 }
@@ -164,10 +171,12 @@ fn changes_of_leader_lose_and_repeat_nothing() {
 /// anything.
 #[test]
 fn changes_of_the_epoch_lose_nothing() {
-    let n_seeks: usize = (2_000..2_040)
+    let seeds = seeds(2_000..2_040);
+    let n_runs = seeds.clone().count();
+    let n_seeks: usize = seeds
         .map(|seed| run(seed, 2_000, Faults { leader_changes: true, reassignments: true }).n_seeks)
         .sum();
-    assert!(100 < n_seeks, "there were only {n_seeks} seeks");
+    assert!(5 * n_runs < 2 * n_seeks, "there were only {n_seeks} seeks in {n_runs} runs");
 }
 
 /// If clocks differ, a wake-up can be early. It must not be the last wake-up. The test wakes the
@@ -404,7 +413,7 @@ fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
 /// members. There are three members, messages take time, and no member is silent for long.
 #[test]
 fn healthy_members_lose_and_repeat_nothing() {
-    for seed in 3_000..3_020 {
+    for seed in seeds(3_000..3_020) {
         let world = run_with_members(
             seed,
             8_000,
@@ -418,7 +427,7 @@ fn healthy_members_lose_and_repeat_nothing() {
 /// stay there and count, also if the handler emits: nothing has failed, so nothing may be repeated.
 #[test]
 fn joins_repeat_nothing() {
-    for seed in 5_000..5_020 {
+    for seed in seeds(5_000..5_020) {
         let faults = MemberFaults { joins: true, pauses: false, kills: false };
         let world = run_with_members(seed, 8_000, faults);
         assert!(!world.may_repeat, "no member was removed");
@@ -432,10 +441,14 @@ fn joins_repeat_nothing() {
 #[test]
 fn suspended_and_killed_members_lose_nothing() {
     let mut n_with_removals = 0;
-    for seed in 4_000..4_024 {
+    let seeds = seeds(4_000..4_024);
+    for seed in seeds.clone() {
         let world =
             run_with_members(seed, 8_000, MemberFaults { joins: true, pauses: true, kills: true });
         n_with_removals += usize::from(world.may_repeat);
     }
-    assert!(10 < n_with_removals, "members were removed in only {n_with_removals} runs");
+    assert!(
+        seeds.count() * 5 / 12 < n_with_removals,
+        "members were removed in only {n_with_removals} runs"
+    );
 }

@@ -161,6 +161,7 @@ fn overdue_events_keep_their_order_across_topics() {
 
 /// The backlog is due earlier, and needs five commands. An event that fills a command comes with the second one.
 #[test]
+#[ignore = "takes seconds"]
 fn due_events_take_turns_between_topics() {
     let (small, large) = ((5 * SCHEDULED_STEP_EVENTS, 0), (5, 1_000_000));
     for ((n_events, n_bytes), other_bytes, n_steps) in

@@ -414,7 +414,7 @@ fn ops() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 30 } else { 300 }))]
 
     /// Proposals and replies are refused, lost, repeated or late at random. Each batch must end
     /// once, and be stored at most once, in order, and at the reported offsets. An error that

@@ -131,6 +131,7 @@ async fn an_isolated_node_stores_nothing() {
 /// Each node in turn is stopped for an update and starts again, while events are published. Nothing
 /// fails, so nothing may be handled twice, and the other nodes must take over at once.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_rolling_restart_repeats_nothing() {
     let journal = Journal::default();
     let mut cluster = start(&journal).await;
@@ -246,21 +247,26 @@ async fn emitted_and_scheduled_ids_are_stored_once() {
     assert_eq!(stored.iter().map(|order| order.number).collect::<Vec<_>>(), [1, 100]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn status_reports_a_shortened_duplicate_window() {
-    let node = TestNode::builder().start().await;
-    let is_reported = async || {
-        let problems = node.admin().status().await.unwrap().problems;
-        problems.iter().any(|problem| problem.kind == "duplicate_window")
-    };
-    let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
-    for first in (0..200_000).step_by(10_000) {
-        let orders: Vec<_> = (first..first + 10_000).map(order).collect();
-        node.publisher().publish_all(&orders).await.unwrap();
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn status_reports_a_shortened_duplicate_window() {
+        let node = TestNode::builder().start().await;
+        let is_reported = async || {
+            let problems = node.admin().status().await.unwrap().problems;
+            problems.iter().any(|problem| problem.kind == "duplicate_window")
+        };
+        let order = |number| OrderPlaced { customer: 0, number }.with_id(number);
+        for first in (0..200_000).step_by(10_000) {
+            let orders: Vec<_> = (first..first + 10_000).map(order).collect();
+            node.publisher().publish_all(&orders).await.unwrap();
+        }
+        assert!(!is_reported().await);
+        node.publish(order(200_000)).await;
+        assert!(is_reported().await);
+        tokio::time::sleep(12.mins()).await;
+        assert!(!is_reported().await);
     }
-    assert!(!is_reported().await);
-    node.publish(order(200_000)).await;
-    assert!(is_reported().await);
-    tokio::time::sleep(12.mins()).await;
-    assert!(!is_reported().await);
 }

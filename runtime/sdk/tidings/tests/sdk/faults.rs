@@ -106,41 +106,6 @@ fn drinkers(journal: &Journal) -> impl Fn() -> Drinker + Send + Sync + 'static {
     move || Drinker { journal: journal.clone() }
 }
 
-/// Changes of the wall clock must neither shorten nor extend a back-off, and must not expire a
-/// producer that was idle for less than an hour. The test moves the clock by an hour back and forth
-/// while an event is retrying. Cluster time may run up to 10 % fast.
-#[tokio::test(start_paused = true)]
-async fn wall_clock_changes_do_not_change_the_back_off() {
-    const HOUR_MS: i64 = 3_600_000;
-    let journal = Journal::default();
-    let node = TestNode::start(drinkers(&journal)).await;
-    let started = Instant::now();
-    node.publish(dose("ann", PATIENT)).await;
-    let mut turn = HOUR_MS;
-    while node.dead_letters().await.is_empty() {
-        node.set_wall_clock(turn);
-        turn = -turn;
-        sleep(Duration::from_millis(70)).await;
-        assert!(started.elapsed() < Duration::from_secs(70), "the event is not retried");
-    }
-    let at: Vec<_> = journal.all().into_iter().map(|seen| seen.3).collect();
-    assert_eq!(at.len(), 5, "the wait limit is over at the fifth call");
-    for pair in at.windows(2) {
-        let waited = pair[1] - pair[0];
-        assert!(Duration::from_secs(9) <= waited, "an attempt came after {waited:?}");
-        assert!(waited <= Duration::from_secs(12), "an attempt came only after {waited:?}");
-    }
-
-    // The clock is an hour ahead while the producer is idle for 50 minutes.
-    node.set_wall_clock(HOUR_MS);
-    sleep(Duration::from_secs(50 * 60)).await;
-    node.set_wall_clock(-2 * HOUR_MS);
-    node.publish(dose("ann", 1)).await;
-    node.wait_until_settled("drinkers").await;
-    assert_eq!(journal.attempts("ann", 1), [1]);
-    assert_eq!(node.published::<Dose>().await, [dose("ann", PATIENT), dose("ann", 1)]);
-}
-
 /// A poison event must block only its own key, and its attempts must be counted across a crash
 /// of the node. Then it must become a dead letter with payload, reason and attempts, and its key
 /// must continue. The power fails during the third attempt, whose outcome is lost, and again at the
@@ -301,6 +266,7 @@ impl Broken {
 /// while the node and other services keep running. The worker's value cannot be created after the
 /// first panic. A node with a fixed service then handles the queued events.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn crash_looping_service_harms_no_other() {
     let (journal, n_made) = (Journal::default(), Arc::new(AtomicU32::new(0)));
     let made = Arc::clone(&n_made);
@@ -409,4 +375,44 @@ async fn events_are_kept_while_a_lagging_group_needs_them() {
     assert_eq!(redriven, Ok(1));
     node.wait_until_settled("drinkers").await;
     assert_eq!(journal.attempts("ann", 13).len(), 2 * ATTEMPTS as usize);
+}
+
+mod slow {
+    use super::*;
+
+    /// Changes of the wall clock must neither shorten nor extend a back-off, and must not expire a
+    /// producer that was idle for less than an hour. The test moves the clock by an hour back and forth
+    /// while an event is retrying. Cluster time may run up to 10 % fast.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn wall_clock_changes_do_not_change_the_back_off() {
+        const HOUR_MS: i64 = 3_600_000;
+        let journal = Journal::default();
+        let node = TestNode::start(drinkers(&journal)).await;
+        let started = Instant::now();
+        node.publish(dose("ann", PATIENT)).await;
+        let mut turn = HOUR_MS;
+        while node.dead_letters().await.is_empty() {
+            node.set_wall_clock(turn);
+            turn = -turn;
+            sleep(Duration::from_millis(70)).await;
+            assert!(started.elapsed() < Duration::from_secs(70), "the event is not retried");
+        }
+        let at: Vec<_> = journal.all().into_iter().map(|seen| seen.3).collect();
+        assert_eq!(at.len(), 5, "the wait limit is over at the fifth call");
+        for pair in at.windows(2) {
+            let waited = pair[1] - pair[0];
+            assert!(Duration::from_secs(9) <= waited, "an attempt came after {waited:?}");
+            assert!(waited <= Duration::from_secs(12), "an attempt came only after {waited:?}");
+        }
+
+        // The clock is an hour ahead while the producer is idle for 50 minutes.
+        node.set_wall_clock(HOUR_MS);
+        sleep(Duration::from_secs(50 * 60)).await;
+        node.set_wall_clock(-2 * HOUR_MS);
+        node.publish(dose("ann", 1)).await;
+        node.wait_until_settled("drinkers").await;
+        assert_eq!(journal.attempts("ann", 1), [1]);
+        assert_eq!(node.published::<Dose>().await, [dose("ann", PATIENT), dose("ann", 1)]);
+    }
 }

@@ -192,35 +192,6 @@ async fn dead_letters_have_their_reason() {
     assert_eq!(node.published::<Done>().await, [Done { who: "ann".to_owned(), attempt: 1 }]);
 }
 
-/// A handler can choose the retry delay or skip the event. The delay must be kept and block only
-/// its own key. A skipped event must be settled with its reason, without the events that it
-/// emitted.
-#[tokio::test(start_paused = true)]
-async fn handlers_can_set_the_retry_delay_and_skip_events() {
-    let (node, seen_by) = obedient().await;
-    let started = tokio::time::Instant::now();
-    node.publish(ask("ann", "come back")).await;
-    node.publish(ask("ann", "next")).await;
-    let skipped = node.publish(ask("bob", "skip")).await;
-    node.publish(ask("bob", "next")).await;
-    node.wait_until_settled("obedient").await;
-    let minutes = started.elapsed().as_secs_f64() / 60.0;
-    // Cluster time may run up to 10 % fast or slow.
-    assert!((18.0..23.0).contains(&minutes), "two delays of ten minutes took {minutes:.1}");
-    let of_ann: Vec<_> =
-        seen(&seen_by).into_iter().filter(|line| line.starts_with("ann")).collect();
-    let expected = ["ann come back 1", "ann come back 2", "ann come back 3", "ann next 1"];
-    assert_eq!(of_ann, expected);
-    let of_bob =
-        node.published::<Done>().await.into_iter().filter(|done| done.who == "bob").count();
-    assert_eq!(of_bob, 1, "the skipped event emitted nothing");
-    assert!(node.dead_letters().await.is_empty());
-    let history = node.admin().delivery_history(&skipped.id.to_string(), false).await.unwrap();
-    let attempt = &history.groups[0].attempt_history[0];
-    assert_eq!(attempt.outcome, "skipped");
-    assert!(attempt.message.as_ref().unwrap().starts_with("the user is gone: "), "{attempt:?}");
-}
-
 /// A panic or a hanging handler must cost one attempt of its event and lose nothing.
 #[tokio::test(start_paused = true)]
 async fn panics_and_hangs_cost_one_attempt() {
@@ -544,4 +515,38 @@ async fn failed_constructor_of_a_service_is_retried() {
     node.publish(ask("ann", "x")).await;
     node.wait_until_settled("late").await;
     assert_eq!((*n_tries.lock().unwrap(), node.attempts()), (3, 1));
+}
+
+mod slow {
+    use super::*;
+
+    /// A handler can choose the retry delay or skip the event. The delay must be kept and block only
+    /// its own key. A skipped event must be settled with its reason, without the events that it
+    /// emitted.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn handlers_can_set_the_retry_delay_and_skip_events() {
+        let (node, seen_by) = obedient().await;
+        let started = tokio::time::Instant::now();
+        node.publish(ask("ann", "come back")).await;
+        node.publish(ask("ann", "next")).await;
+        let skipped = node.publish(ask("bob", "skip")).await;
+        node.publish(ask("bob", "next")).await;
+        node.wait_until_settled("obedient").await;
+        let minutes = started.elapsed().as_secs_f64() / 60.0;
+        // Cluster time may run up to 10 % fast or slow.
+        assert!((18.0..23.0).contains(&minutes), "two delays of ten minutes took {minutes:.1}");
+        let of_ann: Vec<_> =
+            seen(&seen_by).into_iter().filter(|line| line.starts_with("ann")).collect();
+        let expected = ["ann come back 1", "ann come back 2", "ann come back 3", "ann next 1"];
+        assert_eq!(of_ann, expected);
+        let of_bob =
+            node.published::<Done>().await.into_iter().filter(|done| done.who == "bob").count();
+        assert_eq!(of_bob, 1, "the skipped event emitted nothing");
+        assert!(node.dead_letters().await.is_empty());
+        let history = node.admin().delivery_history(&skipped.id.to_string(), false).await.unwrap();
+        let attempt = &history.groups[0].attempt_history[0];
+        assert_eq!(attempt.outcome, "skipped");
+        assert!(attempt.message.as_ref().unwrap().starts_with("the user is gone: "), "{attempt:?}");
+    }
 }

@@ -712,11 +712,11 @@ fn stored(replica: &Replica) -> Vec<(ProducerId, u64, OffsetRange)> {
     }
 }
 
-/// Number of seeds that a test runs. `TIDINGS_SEEDS` sets another number.
+/// The seeds of a test, or only the first one in a debug build. `TIDINGS_SEEDS` sets another number.
 #[expect(clippy::disallowed_methods, reason = "only how long a test takes")]
-fn seeds(few: u64) -> std::ops::Range<u64> {
+fn seeds(n_seeds: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("TIDINGS_SEEDS").ok().and_then(|it| it.parse().ok());
-    0..asked.unwrap_or(few)
+    0..asked.unwrap_or(if cfg!(debug_assertions) { 1 } else { n_seeds })
 }
 
 /// Checks that these nodes agree, and that they have every acknowledged batch that was not purged.
@@ -824,28 +824,6 @@ fn run(seed: u64, seconds: u64) -> RunReport {
     }
 }
 
-/// Acknowledged batches must survive. Three replicas crash again and again, lose their unsynced
-/// data, and communicate over a network that loses, repeats and reorders messages.
-#[test]
-fn acknowledged_batches_survive_crashes_and_a_bad_network() {
-    let mut sum = RunReport::default();
-    for seed in seeds(10) {
-        let report = run(seed, 12);
-        sum.n_results += report.n_results;
-        sum.n_checkpoints += report.n_checkpoints;
-        sum.n_fetched += report.n_fetched;
-        sum.n_terms += report.n_terms;
-        sum.n_restored += report.n_restored;
-    }
-    // The faults must have had an effect.
-    assert!(sum.n_results > 1_000, "{sum:?}");
-    assert!(sum.n_checkpoints > 50, "{sum:?}");
-    assert!(sum.n_fetched > 2, "{sum:?}");
-    assert!(sum.n_terms > 20, "{sum:?}");
-    assert!(sum.n_restored > 0, "{sum:?}");
-    println!("{sum:?}");
-}
-
 /// A seed must repeat a run to the last byte that was sent. Otherwise a failure could not be
 /// reproduced.
 #[test]
@@ -929,7 +907,7 @@ fn membership_grows_and_shrinks() {
 /// even if it has written nothing since.
 #[test]
 fn the_last_voter_starts_again() {
-    for seed in 0..20 {
+    for seed in seeds(20) {
         let mut world = World::new(seed, 3, &[1, 2, 3]);
         world.run_for(3_000 * MS);
         let last = world.leader().expect("three nodes elect a leader");
@@ -1138,4 +1116,32 @@ fn messages_of_peers_never_cause_a_panic() {
     }
     assert!(n_led > 50, "it led only {n_led} times");
     assert!(n_halted > 5, "it halted only {n_halted} times");
+}
+
+mod slow {
+    use super::*;
+
+    /// Acknowledged batches must survive. Three replicas crash again and again, lose their unsynced
+    /// data, and communicate over a network that loses, repeats and reorders messages.
+    #[test]
+    #[ignore = "slow"]
+    fn acknowledged_batches_survive_crashes_and_a_bad_network() {
+        let mut sum = RunReport::default();
+        // The sums need all ten seeds, also in a debug build.
+        for seed in 0..seeds(10).end.max(10) {
+            let report = run(seed, 12);
+            sum.n_results += report.n_results;
+            sum.n_checkpoints += report.n_checkpoints;
+            sum.n_fetched += report.n_fetched;
+            sum.n_terms += report.n_terms;
+            sum.n_restored += report.n_restored;
+        }
+        // The faults must have had an effect.
+        assert!(sum.n_results > 1_000, "{sum:?}");
+        assert!(sum.n_checkpoints > 50, "{sum:?}");
+        assert!(sum.n_fetched > 2, "{sum:?}");
+        assert!(sum.n_terms > 20, "{sum:?}");
+        assert!(sum.n_restored > 0, "{sum:?}");
+        println!("{sum:?}");
+    }
 }

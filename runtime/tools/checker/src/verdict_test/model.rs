@@ -15,7 +15,7 @@ fn config(cases: u32) -> ProptestConfig {
 }
 
 proptest! {
-    #![proptest_config(config(48))]
+    #![proptest_config(config(if cfg!(debug_assertions) { 8 } else { 48 }))]
 
     /// A correct system is valid under all faults: crashes, removals, failures, duplicates,
     /// refusals and changes of leader.

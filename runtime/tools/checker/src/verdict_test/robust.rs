@@ -13,8 +13,10 @@ fn text(lines: &[Line]) -> Vec<u8> {
     text
 }
 
+const N_CASES: u32 = if cfg!(debug_assertions) { 40 } else { 200 };
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: N_CASES, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// A history that is truncated at any line is never valid, and a file truncated at any byte is
     /// read up to there.

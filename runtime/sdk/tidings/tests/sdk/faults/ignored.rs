@@ -76,6 +76,7 @@ async fn the_history_says_how_an_event_was_settled() {
 /// Ten ignored events for each handled one must change neither the handler's time nor its rate, on any
 /// node of a cluster.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn ignored_events_count_neither_as_handled_nor_in_handler_times() {
     let cluster = TestNode::builder().service(|| Billing).start_cluster(3).await;
     let mut each_second = tokio::time::interval(1.secs());

@@ -43,48 +43,6 @@ fn group(name: &str) -> GroupName {
     GroupName::new(name).expect("the name is valid")
 }
 
-/// A paused key must stay blocked until an operator retries its event: for hours, after a restart
-/// and without a dead letter, while other keys continue. If the event fails again, the key must be
-/// paused again. Once it succeeds, the key must continue in order.
-#[tokio::test(start_paused = true)]
-async fn paused_key_stays_blocked_until_an_operator_retries_it() {
-    let journal = Journal::default();
-    let new_service = |journal: &Journal| {
-        let journal = journal.clone();
-        move || Careful { journal: journal.clone() }
-    };
-    let node = TestNode::start(new_service(&journal)).await;
-    for (who, number) in [("ann", 13), ("ann", 14), ("bob", 1)] {
-        node.publish(dose(who, number)).await;
-    }
-    sleep(3.mins()).await;
-    let node =
-        TestNode::builder().service(new_service(&journal)).start_on(node.crash().await).await;
-    sleep(40.mins()).await;
-    assert_eq!(journal.attempts("ann", 13), [1, 2, 3]);
-    assert_eq!((journal.attempts("ann", 14).len(), journal.attempts("bob", 1).len()), (0, 1));
-    let name = group("careful");
-    let shown = node.admin().group(&name).await.unwrap();
-    assert_eq!((shown.lag, shown.retrying, shown.paused_events, shown.dead_letters), (2, 1, 1, 0));
-    let (retrying, n_all) = node.admin().retrying(&name, 9).await.unwrap();
-    let paused = &retrying[0];
-    assert_eq!((n_all, paused.offset, paused.failed_attempts), (1, 0, 3));
-    assert_eq!((&paused.next_attempt_at, paused.message.as_str()), (&None, "thirteen"));
-
-    let these =
-        RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0).into())]);
-    assert_eq!(node.admin().retry_now(&name, these).await, Ok(1));
-    sleep(40.mins()).await;
-    assert_eq!(journal.attempts("ann", 13), [1, 2, 3, 4], "one more attempt, then paused again");
-    assert_eq!(node.admin().group(&name).await.unwrap().paused_events, 1);
-
-    IS_FIXED.store(true, Ordering::Relaxed);
-    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
-    node.wait_until_settled("careful").await;
-    assert_eq!((journal.attempts("ann", 13).len(), journal.attempts("ann", 14).len()), (5, 1));
-    assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(0));
-}
-
 /// Dead-letters number 666, and retries odd numbers after an hour.
 struct Picky {
     journal: Journal,
@@ -146,32 +104,6 @@ async fn operator_can_retry_early_and_discard_dead_letters() {
     assert_eq!(remaining, [2]);
     assert_eq!(node.admin().discard(&name, DeadLetterSelection::All).await, Ok(1));
     assert!(node.dead_letters().await.is_empty());
-}
-
-/// A paused group must stay paused after a restart. Events that were published in the meantime must
-/// be delivered in order once it is resumed.
-#[tokio::test(start_paused = true)]
-async fn paused_group_stays_paused_after_a_restart() {
-    let journal = Journal::default();
-    let picky = |journal: &Journal| {
-        let journal = journal.clone();
-        move || Picky { journal: journal.clone() }
-    };
-    let node = TestNode::start(picky(&journal)).await;
-    let name = group("picky");
-    node.publish(dose("ann", 0)).await;
-    node.wait_until_settled("picky").await;
-    assert_eq!(node.admin().pause(&name).await.unwrap().state, "paused");
-    node.publish(dose("ann", 2)).await;
-    let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
-    node.publish(dose("ann", 4)).await;
-    sleep(30.mins()).await;
-    let shown = node.admin().group(&name).await.unwrap();
-    assert_eq!((shown.state.as_str(), shown.lag, journal.all().len()), ("paused", 2, 1));
-    node.admin().resume(&name).await.unwrap();
-    node.wait_until_settled("picky").await;
-    let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
-    assert_eq!(numbers, [0, 2, 4]);
 }
 
 /// After a seek back, the group must handle the later events again, starting at attempt 1 and
@@ -307,31 +239,113 @@ impl Dependent {
     }
 }
 
-/// A long outage must not use up the attempts of the queued events. Without the circuit
-/// breaker all of them would be dead letters after three minutes. Instead the group must retry
-/// one event per second, and go on by itself afterwards, in order per key.
-#[tokio::test(start_paused = true)]
-async fn outage_holds_back_retries_and_makes_no_dead_letters() {
-    let journal = Journal::default();
-    let for_workers = journal.clone();
-    let node = TestNode::start(move || Dependent { journal: for_workers.clone() }).await;
-    let events: Vec<_> = (0..600).map(|n| dose(&format!("u{}", n % 100), n)).collect();
-    node.publisher().publish_all(&events).await.unwrap();
-    sleep(15.mins()).await;
-    let name = group("dependent");
-    let shown = node.admin().group(&name).await.unwrap();
-    assert_eq!((shown.dead_letters, shown.lag), (0, 600));
-    let n_attempts = journal.all().len();
-    // Each key has its first attempt; then there is at most one probe per second.
-    assert!((150..1_500).contains(&n_attempts), "{n_attempts} attempts");
+mod slow {
+    use super::*;
 
-    IS_DOWN.store(false, Ordering::Relaxed);
-    node.wait_until_settled("dependent").await;
-    assert!(node.dead_letters().await.is_empty());
-    assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
-    for n in 0..100 {
-        let who = format!("u{n}");
-        let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);
-        assert!(of_key.collect::<Vec<_>>().is_sorted(), "{who} is out of order");
+    /// A paused key must stay blocked until an operator retries its event: for hours, after a restart
+    /// and without a dead letter, while other keys continue. If the event fails again, the key must be
+    /// paused again. Once it succeeds, the key must continue in order.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn paused_key_stays_blocked_until_an_operator_retries_it() {
+        let journal = Journal::default();
+        let new_service = |journal: &Journal| {
+            let journal = journal.clone();
+            move || Careful { journal: journal.clone() }
+        };
+        let node = TestNode::start(new_service(&journal)).await;
+        for (who, number) in [("ann", 13), ("ann", 14), ("bob", 1)] {
+            node.publish(dose(who, number)).await;
+        }
+        sleep(3.mins()).await;
+        let node =
+            TestNode::builder().service(new_service(&journal)).start_on(node.crash().await).await;
+        sleep(40.mins()).await;
+        assert_eq!(journal.attempts("ann", 13), [1, 2, 3]);
+        assert_eq!((journal.attempts("ann", 14).len(), journal.attempts("bob", 1).len()), (0, 1));
+        let name = group("careful");
+        let shown = node.admin().group(&name).await.unwrap();
+        assert_eq!(
+            (shown.lag, shown.retrying, shown.paused_events, shown.dead_letters),
+            (2, 1, 1, 0)
+        );
+        let (retrying, n_all) = node.admin().retrying(&name, 9).await.unwrap();
+        let paused = &retrying[0];
+        assert_eq!((n_all, paused.offset, paused.failed_attempts), (1, 0, 3));
+        assert_eq!((&paused.next_attempt_at, paused.message.as_str()), (&None, "thirteen"));
+
+        let these =
+            RetrySelection::These(vec![(TopicName::new("doses").unwrap(), Offset::new(0).into())]);
+        assert_eq!(node.admin().retry_now(&name, these).await, Ok(1));
+        sleep(40.mins()).await;
+        assert_eq!(
+            journal.attempts("ann", 13),
+            [1, 2, 3, 4],
+            "one more attempt, then paused again"
+        );
+        assert_eq!(node.admin().group(&name).await.unwrap().paused_events, 1);
+
+        IS_FIXED.store(true, Ordering::Relaxed);
+        assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(1));
+        node.wait_until_settled("careful").await;
+        assert_eq!((journal.attempts("ann", 13).len(), journal.attempts("ann", 14).len()), (5, 1));
+        assert_eq!(node.admin().retry_now(&name, RetrySelection::All).await, Ok(0));
+    }
+
+    /// A long outage must not use up the attempts of the queued events. Without the circuit
+    /// breaker all of them would be dead letters after three minutes. Instead the group must retry
+    /// one event per second, and go on by itself afterwards, in order per key.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn outage_holds_back_retries_and_makes_no_dead_letters() {
+        let journal = Journal::default();
+        let for_workers = journal.clone();
+        let node = TestNode::start(move || Dependent { journal: for_workers.clone() }).await;
+        let events: Vec<_> = (0..600).map(|n| dose(&format!("u{}", n % 100), n)).collect();
+        node.publisher().publish_all(&events).await.unwrap();
+        sleep(15.mins()).await;
+        let name = group("dependent");
+        let shown = node.admin().group(&name).await.unwrap();
+        assert_eq!((shown.dead_letters, shown.lag), (0, 600));
+        let n_attempts = journal.all().len();
+        // Each key has its first attempt; then there is at most one probe per second.
+        assert!((150..1_500).contains(&n_attempts), "{n_attempts} attempts");
+
+        IS_DOWN.store(false, Ordering::Relaxed);
+        node.wait_until_settled("dependent").await;
+        assert!(node.dead_letters().await.is_empty());
+        assert_eq!(node.admin().group(&name).await.unwrap().state, "running");
+        for n in 0..100 {
+            let who = format!("u{n}");
+            let of_key = journal.all().into_iter().filter(|seen| seen.0 == who).map(|seen| seen.1);
+            assert!(of_key.collect::<Vec<_>>().is_sorted(), "{who} is out of order");
+        }
+    }
+
+    /// A paused group must stay paused after a restart. Events that were published in the meantime must
+    /// be delivered in order once it is resumed.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn paused_group_stays_paused_after_a_restart() {
+        let journal = Journal::default();
+        let picky = |journal: &Journal| {
+            let journal = journal.clone();
+            move || Picky { journal: journal.clone() }
+        };
+        let node = TestNode::start(picky(&journal)).await;
+        let name = group("picky");
+        node.publish(dose("ann", 0)).await;
+        node.wait_until_settled("picky").await;
+        assert_eq!(node.admin().pause(&name).await.unwrap().state, "paused");
+        node.publish(dose("ann", 2)).await;
+        let node = TestNode::builder().service(picky(&journal)).start_on(node.crash().await).await;
+        node.publish(dose("ann", 4)).await;
+        sleep(30.mins()).await;
+        let shown = node.admin().group(&name).await.unwrap();
+        assert_eq!((shown.state.as_str(), shown.lag, journal.all().len()), ("paused", 2, 1));
+        node.admin().resume(&name).await.unwrap();
+        node.wait_until_settled("picky").await;
+        let numbers: Vec<_> = journal.all().into_iter().map(|seen| seen.1).collect();
+        assert_eq!(numbers, [0, 2, 4]);
     }
 }

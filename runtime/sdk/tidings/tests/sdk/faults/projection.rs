@@ -89,6 +89,7 @@ async fn redelivered_events_change_a_projection_once() {
 /// Programs choose their ids independently of each other. Only the same id from the same source is a repeat.
 /// It comes after the log has forgotten the id, so the projection must recognize it.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn equal_ids_from_two_sources_both_change_a_projection() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;

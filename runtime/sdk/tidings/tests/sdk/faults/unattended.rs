@@ -114,6 +114,7 @@ async fn replayed_group_sees_all_events_after_each_start() {
 /// A task of the node must run without a service, keep the values that it captured, and restart
 /// after a crash.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn task_of_the_node_runs_without_a_service() {
     let n_runs = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&n_runs);

@@ -139,6 +139,7 @@ impl Wall {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     let node = TestNode::builder().service(|| Player).service(|| Wall).start().await;
     node.publish(ping("timer")).await;

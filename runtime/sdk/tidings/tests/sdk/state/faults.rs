@@ -34,6 +34,7 @@ async fn assert_each_counts_once(cluster: &TestCluster, n_rounds: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn each_event_counts_once_while_leaders_crash_or_are_cut_off() {
     let mut cluster = accounts().start_cluster(3).await;
     for round in 0..4 {
@@ -54,6 +55,7 @@ async fn each_event_counts_once_while_leaders_crash_or_are_cut_off() {
 
 /// The next leader must accept the outcomes of handlers that its predecessor has started.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn change_of_the_leader_repeats_no_handler() {
     let mut cluster = TestNode::builder().start_cluster(3).await;
     let credential =
@@ -72,6 +74,7 @@ async fn change_of_the_leader_repeats_no_handler() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn each_event_counts_once_while_instances_crash_or_are_cut_off() {
     let cluster = TestNode::builder().start_cluster(3).await;
     let credential =

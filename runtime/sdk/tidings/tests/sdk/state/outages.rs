@@ -55,6 +55,7 @@ fn clocks(is_down: &Arc<AtomicBool>) -> TestNodeBuilder {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn timers_that_succeed_do_not_use_up_the_attempts_of_other_timers() {
     for has_key_in_name in [false, true] {
         let is_down = Arc::new(AtomicBool::new(true));

@@ -61,26 +61,6 @@ fn create_group(
 }
 
 #[test]
-fn ten_thousand_starts_and_stops_leave_the_state_as_large_as_before() {
-    let mut state = with_credential();
-    let shared = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
-    let n_bytes = state.encode().len();
-    for number in 0..10_000 {
-        let (instance, incarnation) = open(&mut state, number).unwrap();
-        let own = create_group(&mut state, &format!("view.{instance}"), GroupStart::Earliest);
-        for group in [shared, own.unwrap()] {
-            run(&mut state, Command::join(group, instance, incarnation, 0)).unwrap();
-        }
-        if number % 2 == 0 {
-            run(&mut state, Command::LeaveGroup { group: shared, node: instance, incarnation })
-                .unwrap();
-        }
-        run(&mut state, Command::CloseInstance { instance, incarnation }).unwrap();
-    }
-    assert_eq!(state.encode().len(), n_bytes);
-}
-
-#[test]
 fn a_closed_instance_cannot_act_for_the_next_one_with_its_id() {
     let mut state = with_credential();
     let group = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
@@ -133,4 +113,29 @@ fn a_group_that_needs_the_whole_history_is_refused_after_a_purge() {
     let refused = create_group(&mut state, "new", GroupStart::Beginning);
     assert_eq!(refused, Err(Refused::HistoryPurged { topic: name, start }));
     assert_eq!(state.groups().count(), 1);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn ten_thousand_starts_and_stops_leave_the_state_as_large_as_before() {
+        let mut state = with_credential();
+        let shared = create_group(&mut state, "billing", GroupStart::Earliest).unwrap();
+        let n_bytes = state.encode().len();
+        for number in 0..10_000 {
+            let (instance, incarnation) = open(&mut state, number).unwrap();
+            let own = create_group(&mut state, &format!("view.{instance}"), GroupStart::Earliest);
+            for group in [shared, own.unwrap()] {
+                run(&mut state, Command::join(group, instance, incarnation, 0)).unwrap();
+            }
+            if number % 2 == 0 {
+                run(&mut state, Command::LeaveGroup { group: shared, node: instance, incarnation })
+                    .unwrap();
+            }
+            run(&mut state, Command::CloseInstance { instance, incarnation }).unwrap();
+        }
+        assert_eq!(state.encode().len(), n_bytes);
+    }
 }

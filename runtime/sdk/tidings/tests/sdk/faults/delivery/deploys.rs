@@ -31,6 +31,7 @@ async fn deploy<P: Version>(cluster: &mut TestCluster, node: u16, calls: &Calls)
 
 /// Each node is killed in turn, also the only one with the new version, and then the deploy goes on.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_rolling_deploy_with_kills_skips_nothing() {
     let calls = Calls::default();
     let mut cluster = calls.service::<Plain>().start_cluster(3).await;

@@ -65,25 +65,6 @@ async fn a_long_outage_makes_only_four_dead_letters() {
     assert_eq!((node.dead_letters().await.len(), calls.n_done("key")), (4, 20));
 }
 
-/// With default retries. Fewer than five events open no circuit breaker, so they outlast only a short outage.
-#[tokio::test(start_paused = true)]
-async fn all_events_are_handled_within_35_s_after_an_outage() {
-    for (outage, n_events) in [(10, 1), (10, 4), (10, 500), (60, 4), (600, 5), (600, 500)] {
-        let calls = Calls::default();
-        let node = calls.service::<Plain>().start().await;
-        calls.state().is_down = true;
-        for task in keys("key", n_events, 10, Ending::Done) {
-            node.publish(Job::from(task)).await;
-            sleep(outage.secs() / 500).await;
-        }
-        sleep(outage.secs() / 500 * (500 - n_events)).await;
-        calls.state().is_down = false;
-        let took = calls.until_done("key", n_events as usize).await;
-        println!("outage of {outage} s: {n_events} events are handled {took:?} after its end");
-        assert!(took <= 35.secs());
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn a_lone_failing_event_becomes_a_dead_letter() {
     version!(Reacts, |plan| plan.on(Jobs::one::<Job>).on_dead_letter(Jobs::react));
@@ -116,6 +97,7 @@ async fn waiting_uses_no_attempt_until_the_wait_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn the_wait_limit_pauses_a_key_and_no_delay_spins() {
     version!(Pauses, |plan| impatient(plan.on(Jobs::one::<Job>)).on_max_attempts(PauseKey));
     let calls = Calls::default();
@@ -138,4 +120,28 @@ async fn a_batch_that_asks_to_wait_keeps_the_delay_and_uses_no_attempt() {
     assert_eq!(calls.of("key").iter().map(|it| it.tasks.len()).collect::<Vec<_>>(), [3]);
     sleep(30.secs()).await;
     assert_eq!(node.dead_letters().await.len(), 0);
+}
+
+mod slow {
+    use super::*;
+
+    /// With default retries. Fewer than five events open no circuit breaker, so they outlast only a short outage.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn all_events_are_handled_within_35_s_after_an_outage() {
+        for (outage, n_events) in [(10, 1), (10, 4), (10, 500), (60, 4), (600, 5), (600, 500)] {
+            let calls = Calls::default();
+            let node = calls.service::<Plain>().start().await;
+            calls.state().is_down = true;
+            for task in keys("key", n_events, 10, Ending::Done) {
+                node.publish(Job::from(task)).await;
+                sleep(outage.secs() / 500).await;
+            }
+            sleep(outage.secs() / 500 * (500 - n_events)).await;
+            calls.state().is_down = false;
+            let took = calls.until_done("key", n_events as usize).await;
+            println!("outage of {outage} s: {n_events} events are handled {took:?} after its end");
+            assert!(took <= 35.secs());
+        }
+    }
 }

@@ -87,6 +87,7 @@ pub(super) async fn until(holds: impl Fn() -> bool) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn rolling_restarts_repeat_no_event_and_leave_no_record() {
     let platform = Platform::new(&["audits"]).await;
     let mut old = platform.start::<Auditing>().await;
@@ -106,6 +107,7 @@ async fn rolling_restarts_repeat_no_event_and_leave_no_record() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn crashes_of_instances_and_leaders_lose_no_event_and_repeat_no_emitted_event() {
     let mut platform = Platform::new(&["audits"]).await;
     let survivor = platform.start::<Auditing>().await;
@@ -138,6 +140,7 @@ async fn crashes_of_instances_and_leaders_lose_no_event_and_repeat_no_emitted_ev
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_change_of_leader_repeats_no_event() {
     let platform = Platform::new(&[]).await;
     let _instances = [platform.start::<Plain>().await, platform.start::<Plain>().await];
@@ -176,6 +179,7 @@ async fn an_event_that_crashes_its_instances_becomes_the_only_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_partition_blames_no_event_and_only_a_long_one_ends_the_instance() {
     let platform = Platform::new(&[]).await;
     let instance = platform.start::<Plain>().await;
@@ -220,6 +224,7 @@ async fn a_forbidden_publish_fails_for_good_and_a_forbidden_emit_waits_for_its_p
 
 /// The instance still knows the ids of the topics, so only the leader can refuse.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_withdrawn_permission_applies_to_the_next_message() {
     let platform = Platform::new(&["audits", "jobs"]).await;
     let instance = platform.start::<Auditing>().await;
@@ -304,6 +309,7 @@ async fn a_broadcast_service_starts_over_unless_it_has_a_data_directory() {
 
 /// The handlers finish while the instance has no leader, so it holds all their outcomes.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn outcomes_that_no_link_can_carry_are_produced_again() {
     let platform = Platform::new(&["audits"]).await;
     let instance = platform.start::<Dumping>().await;

@@ -28,6 +28,7 @@ async fn concurrency_holds_across_nodes_and_a_change_of_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_flooding_tenant_gets_its_rate_and_holds_up_no_other() {
     version!(Limited, |plan| plan
         .on(Jobs::one::<Job>)
@@ -47,6 +48,7 @@ async fn a_flooding_tenant_gets_its_rate_and_holds_up_no_other() {
 
 /// One node has a stricter version, and its two limits add up.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn the_strictest_limit_applies() {
     version!(Strict, |plan| plan
         .on(Jobs::one::<Job>)

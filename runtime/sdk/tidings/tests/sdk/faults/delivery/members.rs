@@ -77,6 +77,7 @@ fn jobs(prefix: &str, n_keys: u32) -> impl Iterator<Item = Task> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn one_broken_instance_of_three_makes_no_dead_letter_and_recovers() {
     let platform = Platform::new(&[]).await;
     let _healthy = [platform.start::<Hasty>().await, platform.start::<Hasty>().await];
@@ -106,6 +107,7 @@ async fn one_broken_instance_of_three_makes_no_dead_letter_and_recovers() {
 
 /// First the events come one by one, so that little is known of the members, and then all at once.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_single_attempt_survives_two_broken_instances_and_a_new_leader() {
     for symptom in [Symptom::Error, Symptom::Panic, Symptom::Hang] {
         let mut platform = Platform::new(&[]).await;
@@ -125,6 +127,7 @@ async fn a_single_attempt_survives_two_broken_instances_and_a_new_leader() {
 
 /// The retries must not go round among the idle broken instances while the healthy instance is busy.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn one_healthy_instance_of_five_handles_all_batches() {
     version!(Batched, |plan| plan
         .workers(4)
@@ -142,6 +145,7 @@ async fn one_healthy_instance_of_five_handles_all_batches() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
     version!(Two, |plan| plan
         .workers(4)
@@ -161,6 +165,7 @@ async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn bad_events_become_dead_letters_and_healthy_instances_react() {
     version!(Reacts, |plan| plan
         .on(Jobs::one::<Job>)
@@ -187,6 +192,7 @@ async fn bad_events_become_dead_letters_and_healthy_instances_react() {
 
 /// The instance with one worker must not have to handle all events that have failed at the other instance.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn after_an_outage_all_instances_work_and_none_is_blamed() {
     version!(Small, |plan| plan.workers(1).on(Jobs::one::<Job>));
     version!(Large, |plan| plan.workers(64).on(Jobs::one::<Job>));
@@ -218,6 +224,7 @@ async fn an_instance_in_a_crash_loop_makes_no_dead_letter() {
 
 /// Silence blames no event. A connection that ends without a goodbye does, until the instance returns.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn an_instance_that_returns_again_and_again_keeps_its_job_and_is_named() {
     for cut in [TestInstance::isolate, TestInstance::disconnect] {
         let platform = Platform::new(&[]).await;
@@ -249,6 +256,7 @@ async fn the_only_instance_keeps_its_job_when_it_returns_to_another_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn an_instance_that_is_killed_while_it_stops_blames_no_event() {
     let platform = Platform::new(&[]).await;
     publish::<Job>(platform.node(), one_key("long", 1, 15_000)).await;

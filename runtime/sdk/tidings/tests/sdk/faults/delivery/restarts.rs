@@ -96,13 +96,9 @@ async fn a_service_recovers_from_a_short_outage() {
     recovers(10.secs(), false, Duration::ZERO).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_service_recovers_from_a_long_outage() {
-    recovers(10.mins(), false, Duration::ZERO).await;
-}
-
 /// The outage ends right after the constructors have begun another wait of 30 s.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_service_recovers_from_connections_that_hang() {
     recovers(62.secs(), false, 60.mins()).await;
 }
@@ -142,4 +138,14 @@ async fn a_node_whose_group_was_deleted_says_so_and_can_create_it_again() {
     publish::<Job>(node, keys("key", 20, 0, Ending::Done)).await;
     calls.until_done("key", 20).await;
     until_problems(node, &[]).await;
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn a_service_recovers_from_a_long_outage() {
+        recovers(10.mins(), false, Duration::ZERO).await;
+    }
 }

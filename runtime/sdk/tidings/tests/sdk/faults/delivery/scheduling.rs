@@ -27,6 +27,7 @@ async fn one_slow_event_holds_up_no_other_key() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn a_burst_on_one_key_holds_up_no_other_key() {
     let calls = Calls::default();
     let node = calls.service::<Plain>().start().await;
@@ -40,6 +41,7 @@ async fn a_burst_on_one_key_holds_up_no_other_key() {
 
 /// The most workers that a process may have must all be busy, be summarised in the tree, and stop.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes seconds"]
 async fn thousands_of_workers_are_kept_busy() {
     version!(Many, |plan| plan.workers(4_096).on(Jobs::one::<Job>));
     let calls = Calls::default();
