@@ -212,7 +212,7 @@ impl Binding {
     /// The value of an attribute as it stands in a header.
     pub fn encode(&self, value: &str) -> String {
         match self.has_header_lines {
-            true => percent::encode(value, |byte| byte != b'"'),
+            true => percent::encode(value, &const { percent::ESCAPED.add(b'"') }),
             false => value.to_owned(),
         }
     }

@@ -101,7 +101,7 @@ impl Form {
             return text;
         }
         self.encoded.insert(name.to_owned());
-        percent::encode(&text, |_| true)
+        percent::encode(&text, percent::ESCAPED)
     }
 
     fn decode(&self, name: &str, text: &str) -> String {

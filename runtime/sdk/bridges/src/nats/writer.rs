@@ -287,8 +287,11 @@ fn subject_of(key: &str) -> String {
         return "none".to_owned();
     }
     let has_empty_token = key.split('.').any(str::is_empty);
-    let is_special = |byte: u8| b"*>".contains(&byte) || byte == b'.' && has_empty_token;
-    percent::encode(key, |byte| !is_special(byte))
+    let escaped = match has_empty_token {
+        true => &const { percent::ESCAPED.add(b'*').add(b'>').add(b'.') },
+        false => &const { percent::ESCAPED.add(b'*').add(b'>') },
+    };
+    percent::encode(key, escaped)
 }
 
 #[cfg(test)]
