@@ -157,7 +157,7 @@ pub(crate) async fn publish<E: Event>(
 ) -> PublishOutcome {
     let line = |job: Job| json!({ "type": E::TYPE, "key": job.key, "data": job }).to_string();
     let lines: Vec<_> = jobs.into_iter().map(line).collect();
-    client.publish(&format!("/v1/topics/{}/events", E::TOPIC), true, lines.join("\n")).await
+    client.publish(E::TOPIC, true, lines.join("\n")).await
 }
 
 async fn wait_for(what: &str, has_happened: impl AsyncFn() -> bool) -> Result<()> {

@@ -6,6 +6,7 @@ use crate::text::printable;
 
 /// The events of a group that the leader has read and that are not settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct BacklogInfo {
     /// The number for autoscalers: the group's lag, read or not, without the events that more workers cannot
@@ -41,6 +42,7 @@ pub struct BacklogInfo {
 
 /// Why the next event of a key does not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum WaitReason {
     /// An earlier event of the key is running, or its outcome is not committed yet.
@@ -74,6 +76,7 @@ pub enum WaitReason {
 
 /// The reason why events wait.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitInfo {
     pub reason: WaitReason,
     /// The event type, if the reason is `circuit_breaker` or `no_handler`.
@@ -85,6 +88,7 @@ pub struct WaitInfo {
 
 /// The keys that wait for one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingCountInfo {
     pub waits_for: WaitInfo,
     pub keys: u64,
@@ -94,6 +98,7 @@ pub struct WaitingCountInfo {
 
 /// A key with waiting events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingKeyInfo {
     /// The start of the key, or the id of an event without a key. It can contain any character.
     pub key: String,
@@ -108,6 +113,7 @@ pub struct WaitingKeyInfo {
 
 /// A tenant whose events wait for its limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WaitingTenantInfo {
     /// The start of the key prefix; empty for events without a key. It can contain any character.
     pub tenant: String,
@@ -119,6 +125,7 @@ pub struct WaitingTenantInfo {
 
 /// An open circuit breaker. It holds back the retries of one event type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CircuitBreakerInfo {
     #[serde(rename = "type")]
     pub kind: String,
@@ -130,6 +137,7 @@ pub struct CircuitBreakerInfo {
 
 /// A node or an instance that does not serve its group well.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnhealthyMemberInfo {
     /// The name of the node or the instance, such as `i2`.
     pub node: String,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 /// A bridge, which copies events between a topic and another broker. Counters start at zero when a node
 /// starts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct BridgeInfo {
     pub name: String,

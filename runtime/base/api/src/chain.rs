@@ -6,6 +6,7 @@ use crate::events::{GroupDeliveryInfo, is_zero};
 
 /// The chain of an event, or the chains of the events with one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainInfo {
     /// At most 100 events. Each event is followed by its consequences, and is otherwise in the order of the log.
     pub events: Vec<ChainEventInfo>,
@@ -15,6 +16,7 @@ pub struct ChainInfo {
 
 /// One event of a chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChainEventInfo {
     pub topic: String,
     /// 0 unless another broker stores the topic.
@@ -38,6 +40,7 @@ pub struct ChainEventInfo {
 
 /// The cause of an event in a chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CauseInfo {
     /// The index of the cause in the events of the chain. It is smaller than the index of the event.
     pub index: usize,
@@ -45,4 +48,15 @@ pub struct CauseInfo {
     pub group: String,
     /// How long after its cause the event was stored, in milliseconds.
     pub after_ms: u64,
+}
+
+/// Selects a chain by `id` with or without `topic`, by `key`, or by `topic` and `offset`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ChainQuery {
+    pub id: Option<String>,
+    pub key: Option<String>,
+    pub topic: Option<String>,
+    pub offset: Option<u64>,
 }

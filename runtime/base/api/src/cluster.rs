@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::bridges::BridgeInfo;
+use crate::fields::null_as_default;
 use crate::groups::GroupInfo;
 use crate::instances::InstanceInfo;
 use crate::topics::TopicInfo;
 
 /// Everything that changes while a cluster works, as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OverviewInfo {
     /// Wall time in milliseconds since 1970.
     pub time_ms: u64,
@@ -27,6 +29,7 @@ pub struct OverviewInfo {
 
 /// A node of the cluster, as it described itself last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeInfo {
     pub name: String,
     /// `up`, `unreachable` or `not_responding`.
@@ -81,6 +84,7 @@ pub struct NodeInfo {
 
 /// Something that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = OperationalProblem))]
 pub struct ProblemInfo {
     /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
     /// too slow. 2: something waits for an operator. 1: worth a look.
@@ -104,6 +108,7 @@ pub struct ProblemInfo {
 
 /// Something that happened and that an operator may want to know later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IncidentInfo {
     /// RFC 3339.
     pub time: String,
@@ -119,6 +124,7 @@ pub struct IncidentInfo {
 
 /// The last hour, as this node has seen it. The newest value comes last.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryInfo {
     /// Time between two values of `totals`.
     pub interval_ms: u64,
@@ -133,6 +139,7 @@ pub struct HistoryInfo {
 
 /// Sums over all topics and groups.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HistoryTotals {
     /// Events per second.
     pub published: Vec<f64>,
@@ -144,6 +151,7 @@ pub struct HistoryTotals {
 
 /// Status of a node and its replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StatusInfo {
     /// Version of tidings.
     pub version: String,
@@ -156,7 +164,7 @@ pub struct StatusInfo {
     /// The problems of the whole cluster, most severe first.
     #[serde(default)]
     pub problems: Vec<ProblemInfo>,
-    /// `leader`, `follower` or `candidate`.
+    /// `leader`, `follower`, `candidate` or `halted`.
     pub role: String,
     /// The node that leads, as far as this node knows.
     pub leader: Option<String>,
@@ -189,6 +197,7 @@ pub struct StatusInfo {
 
 /// One readiness check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CheckInfo {
     pub check: String,
     pub ok: bool,
@@ -197,4 +206,49 @@ pub struct CheckInfo {
     pub is_degraded: bool,
     /// Why it fails, or the current value.
     pub detail: String,
+}
+
+/// With any value of `verbose`, the readiness probe responds with a [`ReadinessInfo`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReadyQuery {
+    pub verbose: Option<String>,
+}
+
+/// Whether a process accepts work, with all its checks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ReadinessInfo {
+    pub ready: bool,
+    pub checks: Vec<CheckInfo>,
+}
+
+/// The nodes to remove, with names such as `n2`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NodeRemoval {
+    pub nodes: Vec<String>,
+    /// The node that takes over a vote.
+    pub successor: Option<String>,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+}
+
+/// The nodes that will not come back.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LostNodes {
+    pub nodes: Vec<String>,
+}
+
+/// The nodes that a command has affected.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct NodeChangeInfo {
+    pub nodes: Vec<String>,
+    /// `draining`, `removed`, `checked` or `continued`.
+    pub done: String,
 }

@@ -1,16 +1,23 @@
 //! Credentials: the groups and topics that a service may use.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::credential::Permissions;
+use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::name::{CredentialName, GroupName};
+
+use crate::fields::null_as_default;
 
 /// A credential, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CredentialInfo {
     pub name: String,
     /// In JSON, the fields `consume`, `publish` and `publish_rate`.
     #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: Permissions,
     /// When its newest secret was made, RFC 3339.
     pub issued_at: String,
@@ -22,6 +29,7 @@ pub struct CredentialInfo {
 
 /// A credential with its new secret. The cluster does not store the secret, so it is shown only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IssuedCredential {
     #[serde(flatten)]
     pub credential: CredentialInfo,
@@ -33,5 +41,63 @@ impl fmt::Debug for IssuedCredential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let credential = &self.credential;
         f.debug_struct("IssuedCredential").field("credential", credential).finish_non_exhaustive()
+    }
+}
+
+/// A credential to create.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewCredential {
+    #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    pub name: CredentialName,
+    /// The groups, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
+    pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
+    /// The topics to which it may publish or emit.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub publish: BTreeSet<TopicPattern>,
+    /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
+    pub publish_rate: Option<NonZeroU32>,
+}
+
+/// `consume` and `publish` are required, so that a request cannot withdraw permissions by omission.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewPermissions {
+    /// The groups, each with the topics that it may read. A topic is a name, or a prefix that ends in `*`.
+    #[cfg_attr(feature = "openapi", schema(value_type = BTreeMap<String, Vec<String>>))]
+    pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
+    /// The topics to which it may publish or emit.
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub publish: BTreeSet<TopicPattern>,
+    /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
+    pub publish_rate: Option<NonZeroU32>,
+}
+
+/// The terms on which a secret is replaced.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RotateRequest {
+    /// How long the replaced secret stays valid.
+    pub keep_old_ms: u64,
+}
+
+impl NewCredential {
+    pub fn new(name: &CredentialName, permissions: &Permissions) -> Self {
+        let Permissions { consume, publish, publish_rate } = permissions.clone();
+        Self { name: name.clone(), consume, publish, publish_rate }
+    }
+}
+
+impl From<Permissions> for NewPermissions {
+    fn from(Permissions { consume, publish, publish_rate }: Permissions) -> Self {
+        Self { consume, publish, publish_rate }
     }
 }

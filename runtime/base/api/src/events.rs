@@ -1,4 +1,7 @@
-//! Events, dead letters, and the history of an event in each group.
+//! Stored and scheduled events, and the history of an event in each group.
+
+use std::fmt;
+use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,11 +12,13 @@ use tidings_types::layout::records::Event;
 use tidings_types::offset::EventPosition;
 
 use crate::backlog::WaitInfo;
+use crate::fields::null_as_default;
 use crate::json;
 use crate::text::time_text;
 
 /// An event, as it is read from a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventInfo {
     /// 0 unless another broker stores the topic.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -28,6 +33,7 @@ pub struct EventInfo {
     /// The publisher's wall clock, RFC 3339.
     pub time: String,
     /// The payload, if it is JSON that consumers can decode; `null` otherwise.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
     /// The payload in base64, unless `data` on one line has exactly its bytes. So JSON with line
     /// breaks in it, or with white space around it, has both fields.
@@ -69,8 +75,92 @@ impl EventInfo {
     }
 }
 
+/// A topic and a position in it. As text it is `users@4711`, or `users@3:4711` in partition 3 at a broker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EventRef {
+    pub topic: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub partition: u32,
+    pub offset: u64,
+}
+
+impl EventRef {
+    pub fn new(topic: &str, partition: u32, offset: u64) -> Self {
+        Self { topic: topic.to_owned(), partition, offset }
+    }
+
+    pub const fn position(&self) -> EventPosition {
+        EventPosition::new(self.partition, self.offset)
+    }
+}
+
+impl FromStr for EventRef {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (topic, offset) = text.split_once('@').ok_or("expected TOPIC@OFFSET")?;
+        let EventPosition { partition, offset } =
+            offset.parse().map_err(|_| format!("{offset:?} is not an offset"))?;
+        if topic.is_empty() {
+            return Err("expected TOPIC@OFFSET".to_owned());
+        }
+        Ok(Self::new(topic, partition, offset.get()))
+    }
+}
+
+impl fmt::Display for EventRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.topic, self.position())
+    }
+}
+
+/// Selects a page of events. `before`, `key`, `type` and `text` make it a search, from the newest event back.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PageQuery {
+    pub from: Option<u64>,
+    /// The cluster that has given out the offset. 409 if a restore has undone its events.
+    pub cluster: Option<String>,
+    /// The default is 100. A number outside the range counts as the nearest bound.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 10000))]
+    pub limit: Option<usize>,
+    pub before: Option<u64>,
+    pub key: Option<String>,
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    pub text: Option<String>,
+}
+
+/// A page of the events of a topic. In a search, the newest event comes first.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EventPage {
+    pub topic: String,
+    pub events: Vec<EventInfo>,
+    /// The value of `from` for the next page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<u64>,
+    /// The value of `cluster` for the next page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// In a search, the value of `before` for the next page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub searched_to: Option<u64>,
+}
+
+impl PageQuery {
+    /// Reads at most `limit` events from this offset on.
+    pub fn forwards(from: u64, limit: usize) -> Self {
+        Self { from: Some(from), limit: Some(limit), ..Self::default() }
+    }
+}
+
 /// An event that is appended to its topic later.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ScheduledEventInfo {
     /// RFC 3339, by the time on which the nodes agree.
     pub deliver_at: String,
@@ -81,7 +171,8 @@ pub struct ScheduledEventInfo {
     pub kind: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// As in [`EventInfo`].
+    /// The payload, if it is JSON that consumers can decode; `null` otherwise.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_base64: Option<String>,
@@ -89,52 +180,44 @@ pub struct ScheduledEventInfo {
     pub headers: Vec<(String, String)>,
 }
 
+/// Selects the next scheduled events.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ScheduledQuery {
+    pub topic: Option<String>,
+    pub limit: Option<usize>,
+}
+
+/// Scheduled events, the next event first.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScheduledList {
+    pub events: Vec<ScheduledEventInfo>,
+    /// The number of further events.
+    pub more: u64,
+}
+
+/// Selects among scheduled events with the same id.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CancelQuery {
+    pub topic: Option<String>,
+    pub source: Option<String>,
+}
+
 /// Result of cancelling scheduled events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CancelInfo {
     /// Number of events.
     pub cancelled: u32,
 }
 
-/// A dead letter: an event that a group stopped retrying.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DeadLetterInfo {
-    pub group: String,
-    pub topic: String,
-    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`, `waited_too_long` or `wrong_topic`.
-    pub reason: String,
-    /// Text of the last error.
-    pub message: String,
-    /// Number of failed attempts.
-    pub attempts: u32,
-    /// When it became a dead letter, RFC 3339.
-    pub dead_at: String,
-    /// The event, with the payload that a redrive delivers.
-    pub event: EventInfo,
-    /// The event as published, if an operator has edited the payload.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub original: Option<EventInfo>,
-    /// Attempts that this process remembers, oldest first; empty in lists.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub attempt_history: Vec<AttemptInfo>,
-}
-
-/// One page of dead letters.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DeadLetterList {
-    pub dead_letters: Vec<DeadLetterInfo>,
-    /// Number of matching dead letters after this page, as far as they were counted.
-    pub more: usize,
-    /// Not all dead letters were read, so there may be more matches than `more`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_uncounted: bool,
-    /// In a list of one group that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub next: Option<String>,
-}
-
 /// A failed event with another attempt to come. It blocks later events of its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryingEventInfo {
     pub topic: String,
     /// 0 unless another broker stores the topic.
@@ -155,41 +238,56 @@ pub struct RetryingEventInfo {
     pub message: String,
 }
 
-/// Result of discarding dead letters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiscardInfo {
-    /// Number of dead letters.
-    pub discarded: u32,
-    /// Only counted; nothing was changed.
-    #[serde(default)]
-    pub dry_run: bool,
-    /// Set if the work is not complete: repeat the request with this `cursor`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cursor: Option<String>,
+/// The failed events of a group that have another attempt to come.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RetryingList {
+    pub events: Vec<RetryingEventInfo>,
+    /// The number of further events.
+    pub more: usize,
 }
 
-/// Result of redriving dead letters.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RedriveInfo {
-    /// Number of dead letters.
-    pub redriven: u32,
-    /// Only counted; nothing was changed.
-    #[serde(default)]
-    pub dry_run: bool,
-    /// Set if the work is not complete: repeat the request with this `cursor`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cursor: Option<String>,
+/// Exactly one of `all` and `events` is required.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RetryRequest {
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub events: Vec<EventRef>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub all: bool,
 }
 
 /// Result of retrying events now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetryInfo {
     /// Number of events.
     pub retried: u32,
 }
 
+/// The extent of a delivery history.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct HistoryQuery {
+    /// `false` leaves out `caused_by` and `emitted`, which need a search in other topics.
+    pub related: Option<bool>,
+}
+
+/// The extent of the search for an id, and of the delivery history.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct IdQuery {
+    pub topic: Option<String>,
+    /// `false` leaves out `caused_by` and `emitted`, which need a search in other topics.
+    pub related: Option<bool>,
+}
+
 /// Delivery history of an event: where it is stored and how each group handled it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeliveryHistoryInfo {
     pub topic: String,
     pub event: EventInfo,
@@ -206,6 +304,7 @@ pub struct DeliveryHistoryInfo {
 
 /// An event that was caused by the inspected event, or that caused it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RelatedEventInfo {
     pub topic: String,
     /// 0 unless another broker stores the topic.
@@ -224,6 +323,7 @@ pub struct RelatedEventInfo {
 
 /// How one group handled an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GroupDeliveryInfo {
     pub group: String,
     pub service: String,
@@ -258,6 +358,7 @@ pub struct GroupDeliveryInfo {
 
 /// An emitted event that was dropped, because its group had emitted that id to the topic before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DuplicateInfo {
     pub topic: String,
     pub id: String,
@@ -266,6 +367,7 @@ pub struct DuplicateInfo {
 /// How a group settled an event. The log only records that it did; the rest comes from the attempts
 /// that the leader remembers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SettledAs {
     /// A handler finished it.
@@ -282,6 +384,7 @@ pub enum SettledAs {
 
 /// One attempt, as this process remembers it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct AttemptInfo {
     /// When it ended, RFC 3339.
     pub at: String,
@@ -303,4 +406,19 @@ pub struct AttemptInfo {
 /// Responses omit partition 0.
 pub const fn is_zero(partition: &u32) -> bool {
     *partition == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn places_read_back_as_shown() {
+        for text in ["orders.eu@12", "orders@3:12"] {
+            assert_eq!(text.parse::<EventRef>().unwrap().to_string(), text);
+        }
+        for bad in ["users", "users@", "@3", "users@x", "users@-1"] {
+            assert!(bad.parse::<EventRef>().is_err(), "{bad}");
+        }
+    }
 }

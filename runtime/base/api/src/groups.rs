@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::backlog::BacklogInfo;
+use crate::fields::null_as_default;
 use crate::state::KeyedStateInfo;
 
 /// A consumer group: the durable identity of a service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct GroupInfo {
     pub name: String,
@@ -15,7 +17,7 @@ pub struct GroupInfo {
     /// The owner of a broadcast service's group: a node (`n1`), an instance (`i7`), or the data directory of
     /// an instance (`d` and 16 digits).
     pub node: Option<String>,
-    /// `starting`, `running`, `paused`, `restarting`, `draining`, `stopped` or `not_running`.
+    /// `starting`, `running`, `paused`, `blocked`, `restarting`, `draining`, `stopped` or `not_running`.
     pub state: String,
     /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
@@ -68,6 +70,7 @@ pub struct GroupInfo {
 
 /// An event type that a group remembers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventTypeInfo {
     #[serde(rename = "type")]
     pub kind: String,
@@ -79,6 +82,7 @@ pub struct EventTypeInfo {
 
 /// Result of forgetting an event type.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ForgetInfo {
     pub group: String,
     #[serde(rename = "type")]
@@ -95,6 +99,7 @@ pub struct ForgetInfo {
 
 /// The workers of a group on one node or instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NodeWorkersInfo {
     /// Such as `n2` or `i7`.
     pub node: String,
@@ -122,6 +127,7 @@ pub struct NodeWorkersInfo {
 
 /// A handler that blocks its thread, so that no timeout can stop it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BlockedHandlerInfo {
     /// Such as `worker 3`.
     pub worker: String,
@@ -133,6 +139,7 @@ pub struct BlockedHandlerInfo {
 
 /// Consecutive events of one type that a service could not decode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UndecodableInfo {
     #[serde(rename = "type")]
     pub kind: String,
@@ -146,6 +153,7 @@ pub struct UndecodableInfo {
 
 /// Percentiles of durations, in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HandlerMsInfo {
     pub p50: f64,
     pub p99: f64,
@@ -153,6 +161,7 @@ pub struct HandlerMsInfo {
 
 /// A group's durable position on one topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SubscriptionInfo {
     pub topic: String,
     /// The first unsettled offset. `null` if another broker stores the topic: each partition has its own.
@@ -167,6 +176,7 @@ pub struct SubscriptionInfo {
 
 /// Result of a seek: a group's new position on a topic and the effects of the move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SeekInfo {
     pub topic: String,
     /// The first unsettled offset before the seek.
@@ -180,5 +190,65 @@ pub struct SeekInfo {
     /// Dead letters that are discarded, because their events are redelivered.
     pub discards_dead_letters: u64,
     /// Only computed; nothing was changed.
+    pub dry_run: bool,
+}
+
+/// The new position of a group on a topic.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SeekRequest {
+    pub topic: String,
+    pub to: SeekPosition,
+    /// Lets a stateful group move backwards: events change its state a second time.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub keep_state: bool,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+}
+
+/// An offset, `start`, `end`, a time or an age.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(untagged)]
+pub enum SeekPosition {
+    Offset(u64),
+    Word(String),
+}
+
+/// New limits of a group. Limits that are missing stay as they are.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct GroupLimits {
+    /// A size such as `10GiB`, or `default` for only the share of the disk.
+    pub state_bytes: Option<String>,
+    /// A size, or `default` for 4 GiB.
+    pub dead_letter_bytes: Option<String>,
+}
+
+/// The event type that a group forgets.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ForgetRequest {
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+}
+
+/// The terms on which a group is removed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RemoveGroupQuery {
+    /// Allows the removal of a stateful group, with all its state.
+    #[serde(default)]
+    pub delete_state: bool,
+    /// Only checks, and changes nothing.
+    #[serde(default)]
     pub dry_run: bool,
 }

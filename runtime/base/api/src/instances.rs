@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 /// instance's own account, cut in length and without control characters. They are empty until it has reported
 /// to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceInfo {
     /// Such as `i7`. A later instance can get the same id.
@@ -41,6 +42,7 @@ pub struct InstanceInfo {
 
 /// The phase of an instance's life.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum InstanceState {
     /// Its `/readyz` fails, or it has not reported to this leader yet.
@@ -55,6 +57,7 @@ pub enum InstanceState {
 
 /// One service of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct InstanceServiceInfo {
     pub group: String,

@@ -1,51 +1,53 @@
-//! The types that a node reports over HTTP, in the command line and in Rust.
+//! The HTTP API of a node: its [routes], and the types of their requests and responses.
 //!
-//! Scripts rely on these structs: fields are added and never renamed. The crate depends on no part
-//! of a node, so that a client can use it alone.
+//! The gateway, the client and the OpenAPI document are all built from this crate, and the command line and Rust
+//! programs report with its types. Scripts rely on them: fields are added and never renamed. After a change, also of
+//! a doc comment, run `cargo openapi`. The crate depends on no part of a node, so that a client can use it alone.
 
 mod backlog;
+mod backup;
 mod bridges;
 mod chain;
 mod cluster;
 mod credentials;
+mod dead_letters;
+mod endpoint;
 mod events;
+mod fields;
 mod groups;
 mod instances;
 pub mod json;
+mod leases;
+#[cfg(feature = "openapi")]
+mod openapi;
+mod problem;
+mod publish;
+mod request;
+pub mod routes;
 mod schemas;
 mod services;
 mod state;
 mod text;
 mod topics;
 
-pub use backlog::{
-    BacklogInfo, CircuitBreakerInfo, UnhealthyMemberInfo, WaitInfo, WaitReason, WaitingCountInfo,
-    WaitingKeyInfo, WaitingTenantInfo,
-};
-pub use bridges::BridgeInfo;
-pub use chain::{CauseInfo, ChainEventInfo, ChainInfo};
-pub use cluster::{
-    CheckInfo, HistoryInfo, HistoryTotals, IncidentInfo, NodeInfo, OverviewInfo, ProblemInfo,
-    StatusInfo,
-};
-pub use credentials::{CredentialInfo, IssuedCredential};
-pub use events::{
-    AttemptInfo, CancelInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, DiscardInfo,
-    DuplicateInfo, EventInfo, GroupDeliveryInfo, RedriveInfo, RelatedEventInfo, RetryInfo,
-    RetryingEventInfo, ScheduledEventInfo, SettledAs, is_zero,
-};
-pub use groups::{
-    BlockedHandlerInfo, EventTypeInfo, ForgetInfo, GroupInfo, HandlerMsInfo, NodeWorkersInfo,
-    SeekInfo, SubscriptionInfo, UndecodableInfo,
-};
-pub use instances::{InstanceInfo, InstanceServiceInfo, InstanceState};
-pub use schemas::{
-    FieldError, RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo,
-};
-pub use services::{ChildInfo, RestartInfo, RunningInfo, ServiceInfo};
-pub use state::{
-    KeyStateInfo, KeyStatePage, KeyedStateInfo, ResetInfo, ResetTopicInfo, StateEditInfo,
-    TimerInfo, TimerPage, UnreadableStateInfo,
-};
-pub use text::{printable, shell_quote, time_text};
-pub use topics::{RetentionInfo, TopicChangeInfo, TopicInfo};
+pub use backlog::*;
+pub use backup::*;
+pub use bridges::*;
+pub use chain::*;
+pub use cluster::*;
+pub use credentials::*;
+pub use dead_letters::*;
+pub use endpoint::{Endpoint, HasBody, Permission};
+pub use events::*;
+pub use fields::*;
+pub use groups::*;
+pub use instances::*;
+pub use leases::*;
+pub use problem::*;
+pub use publish::*;
+pub use request::*;
+pub use schemas::*;
+pub use services::*;
+pub use state::*;
+pub use text::*;
+pub use topics::*;

@@ -4,9 +4,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 /// The event types of a topic, and the services on both sides of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicTypesInfo {
     pub topic: String,
     /// The owners of publishers' schemas, and the publishers that the running nodes have seen.
@@ -19,6 +21,7 @@ pub struct TopicTypesInfo {
 
 /// An event type on a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicTypeInfo {
     #[serde(rename = "type")]
     pub event_type: String,
@@ -30,6 +33,7 @@ pub struct TopicTypeInfo {
 
 /// One registered version of a schema.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = RegisteredSchema))]
 pub struct SchemaInfo {
     pub role: SchemaRole,
     /// The name of a service, a credential or a group, or `http` for operators.
@@ -46,6 +50,7 @@ pub struct SchemaInfo {
 
 /// The side of a topic from which a schema comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum SchemaRole {
     Publisher,
@@ -61,8 +66,45 @@ impl fmt::Display for SchemaRole {
     }
 }
 
+/// A JSON Schema, as text.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = Value))]
+pub struct JsonSchema(pub Box<RawValue>);
+
+/// Says whether a schema belongs to a group or to a publisher.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RegisterQuery {
+    /// The schema describes the events that this group can decode.
+    pub group: Option<String>,
+}
+
+/// The result of registering a schema.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RegistrationInfo {
+    pub owner: String,
+    pub topic: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+}
+
+/// Selects among the schemas of an event type.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RemoveSchemasQuery {
+    /// Only the schemas of this owner.
+    pub owner: Option<String>,
+    /// Each owner keeps its newest version.
+    #[serde(default)]
+    pub keep_newest: bool,
+}
+
 /// The result of a removal of schemas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RemovedSchemasInfo {
     /// The number of removed versions.
     pub removed: u32,
@@ -70,6 +112,7 @@ pub struct RemovedSchemasInfo {
 
 /// A wrong field of an event, in the form of the example in section 3 of RFC 9457.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
     /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`.
     pub pointer: String,

@@ -6,6 +6,7 @@ use crate::events::is_zero;
 
 /// A service on one node: a supervisor and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct ServiceInfo {
     pub group: String,
@@ -34,6 +35,7 @@ pub struct ServiceInfo {
 
 /// A worker or a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ChildInfo {
     /// `worker 3`, or `task` and its name.
     pub name: String,
@@ -57,6 +59,7 @@ pub struct ChildInfo {
 
 /// An event that a handler is processing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RunningInfo {
     pub topic: String,
     /// 0 unless another broker stores the topic.
@@ -75,6 +78,7 @@ pub struct RunningInfo {
 
 /// Result of restarting a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RestartInfo {
     pub service: String,
     /// Nodes and instances that restart it.

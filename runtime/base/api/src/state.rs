@@ -6,10 +6,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tidings_types::layout::row::{Row, RowTimer};
 
+use crate::fields::null_as_default;
 use crate::text::time_text;
 
 /// The keyed state of a stateful group, in total.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct KeyedStateInfo {
     /// Keys with a state or a timer.
@@ -26,6 +28,7 @@ pub struct KeyedStateInfo {
 
 /// Keys that wait because the service cannot read their state, and one of them as an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnreadableStateInfo {
     /// A lower bound of their number: the leader counts at most 100.
     pub keys: u64,
@@ -39,12 +42,14 @@ pub struct UnreadableStateInfo {
 
 /// The state and the timers of one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStateInfo {
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
     /// The version of the state's type. `None` if the key has only timers.
     pub version: Option<u32>,
     /// The state as it is stored. `null` is a state too, so only `version` tells whether there is one.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub state: Option<Box<RawValue>>,
     /// The stored bytes, if they are not JSON. Only a faulty service instance stores such a state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,6 +62,7 @@ pub struct KeyStateInfo {
 
 /// A timer of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TimerInfo {
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
@@ -68,6 +74,7 @@ pub struct TimerInfo {
 
 /// A page of the keys of a group, in the order of their bytes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyStatePage {
     pub keys: Vec<KeyStateInfo>,
     /// Continues the list. `None` on the last page.
@@ -76,6 +83,7 @@ pub struct KeyStatePage {
 
 /// A page of the timers of a group that have not fired, the next timer first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TimerPage {
     /// With a prefix, it can be empty before the last page.
     pub timers: Vec<TimerInfo>,
@@ -85,6 +93,7 @@ pub struct TimerPage {
 
 /// Result of setting or removing the state of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StateEditInfo {
     pub key: String,
     /// The version of the new state. `None` after a removal.
@@ -95,6 +104,7 @@ pub struct StateEditInfo {
 
 /// Result of a reset: the group builds its state again from the retained events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetInfo {
     /// Keys whose state and timers are deleted.
     pub deletes_keys: u64,
@@ -108,12 +118,73 @@ pub struct ResetInfo {
 
 /// The events of one topic from which a reset builds the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ResetTopicInfo {
     pub topic: String,
     /// Retained events, all of which are delivered.
     pub delivers: u64,
     /// Events that retention has deleted. The new state lacks their effects.
     pub missing: u64,
+}
+
+/// The key whose state is read.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReadStateQuery {
+    /// A key of 1 to 1,024 bytes.
+    pub key: String,
+    /// `TOPIC@OFFSET`: first waits up to 3 s until the group has settled this event.
+    pub after: Option<String>,
+    /// The cluster that has given out the offset. 409 if a restore has undone its events.
+    pub cluster: Option<String>,
+}
+
+/// The key whose state is changed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct KeyQuery {
+    /// A key of 1 to 1,024 bytes.
+    pub key: String,
+}
+
+/// The state that replaces the state of a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewState {
+    /// Any JSON of at most 256 KiB. It is stored as it is sent.
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub state: Box<RawValue>,
+    /// The default is the stored version, or else 1.
+    pub version: Option<u32>,
+}
+
+/// Selects a page of keys or timers.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct KeyPageQuery {
+    /// Only keys that start with this text.
+    #[serde(default)]
+    pub prefix: String,
+    /// The `cursor` of the previous page.
+    #[serde(default)]
+    pub cursor: String,
+    /// The default is 100.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
+    pub limit: Option<usize>,
+}
+
+/// The terms of a reset.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ResetRequest {
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
 }
 
 impl KeyStateInfo {

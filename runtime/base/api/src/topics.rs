@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicInfo {
     pub name: String,
     /// The first retained offset.
@@ -35,6 +36,7 @@ pub struct TopicInfo {
 
 /// The limits by which retention deletes the oldest events of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RetentionInfo {
     /// A duration such as `7d`, or `forever`.
     pub age: String,
@@ -48,10 +50,41 @@ pub struct RetentionInfo {
 
 /// A topic with new settings, and the events that these settings delete at once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TopicChangeInfo {
     #[serde(flatten)]
     pub topic: TopicInfo,
     pub expired_events: u64,
     /// Their size in bytes.
     pub expired_bytes: u64,
+}
+
+/// A topic to create.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewTopic {
+    pub name: String,
+}
+
+/// New settings of a topic. Settings that are missing stay as they are.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct TopicSettings {
+    /// A duration such as `30d`, `forever` or `default`.
+    pub age: Option<String>,
+    /// A size such as `10GiB`, or `default`.
+    pub bytes: Option<String>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Overrun>))]
+    pub overrun: Option<String>,
+}
+
+/// How retention treats events that a group has not settled.
+#[derive(Clone, Debug, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Overrun {
+    Keep,
+    Drop,
 }

@@ -1,7 +1,7 @@
 //! Access control: a token when one is configured, otherwise loopback only, or else a credential.
 //!
-//! Deny by default: with a token every path requires it, users' routes too; only the two probes and
-//! the files of the dashboard are open. Without a token the node listens on loopback alone. Web pages
+//! Deny by default: with a token every path requires it, users' routes too; only the routes with
+//! [`Permission::Public`] are open. Without a token the node listens on loopback alone. Web pages
 //! in a local browser are then the threat: DNS rebinding lets them reach this machine under their own
 //! host name, so every host name but localhost is refused.
 //!
@@ -10,8 +10,9 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, header};
 use subtle::ConstantTimeEq;
+use tidings_api::Permission;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_node::lifecycle::instance::Secret;
@@ -21,12 +22,7 @@ use crate::error_codes;
 use crate::limits::TOKEN_BYTES_MIN;
 use crate::params::{group, topic};
 use crate::problem::Problem;
-
-/// Paths that need no token: orchestrators and load balancers probe them without a token.
-const OPEN: [&str; 3] = ["/livez", "/readyz", "/startupz"];
-/// The files of the dashboard, which contain no data. A browser cannot send a token with its first
-/// request.
-const DASHBOARD: &str = "/ui";
+use crate::routes::Matched;
 
 /// The bearer token that requests must send.
 #[derive(Clone)]
@@ -59,10 +55,12 @@ impl AccessControl {
 
     /// Identifies the caller, or fails with the problem to respond with. A caller with a credential must
     /// still be [authorized](authorize).
-    pub(crate) fn check(&self, path: &str, headers: &HeaderMap) -> Result<Caller, Problem> {
-        let file = path.strip_prefix(DASHBOARD);
-        let is_dashboard = file.is_some_and(|file| file.is_empty() || file.starts_with('/'));
-        if OPEN.contains(&path) || is_dashboard {
+    pub(crate) fn check(
+        &self,
+        permission: Permission,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Problem> {
+        if permission == Permission::Public {
             return Ok(Caller::Operator);
         }
         let shown = bearer_token(headers);
@@ -85,13 +83,14 @@ impl AccessControl {
 /// Checks that the caller's credential, if it has sent one, is valid and allows this route.
 pub(crate) async fn authorize(
     caller: &Caller,
-    (method, path): (&Method, &str),
+    matched: Matched,
+    path: &str,
     node: &NodeHandle,
 ) -> Result<(), Problem> {
     let Caller::Service(secret) = caller else { return Ok(()) };
     // This node may not have applied the latest change of the credential yet.
     node.catch_up().await?;
-    if let Some(action) = action_of(method, path)? {
+    if let Some(action) = action_of(matched, path)? {
         return caller.check(node, action).await;
     }
     caller.check(node, Action::Authenticate).await?;
@@ -104,24 +103,17 @@ pub(crate) async fn authorize(
 }
 
 /// The action of a route that credentials may use. Its handler checks the topics in the body.
-fn action_of(method: &Method, path: &str) -> Result<Option<Action>, Problem> {
-    let segments: Vec<_> = path.split('/').collect();
-    Ok(Some(match (method.as_str(), segments.as_slice()) {
-        ("POST", &["", "v1", "topics", name, "events"]) => Action::Publish(topic(name.to_owned())?),
-        ("POST", &["", "v1", "groups", name, "lease"]) => {
-            Action::Consume(group(name.to_owned())?, Vec::new())
+fn action_of(matched: Matched, path: &str) -> Result<Option<Action>, Problem> {
+    let param = |name| matched.param(path, name).to_owned();
+    Ok(Some(match matched.permission {
+        Permission::Public | Permission::Credential => Action::Authenticate,
+        Permission::Publisher => Action::Publish(topic(param("{topic}"))?),
+        Permission::Member => Action::ShowGroup(group(param("{group}"))?),
+        Permission::Consumer => Action::Consume(group(param("{group}"))?, Vec::new()),
+        Permission::LeaseHolder => {
+            Action::Consume(param("{lease}").parse::<LeaseId>()?.group, Vec::new())
         }
-        ("POST", &["", "v1", "leases", lease]) => {
-            Action::Consume(lease.parse::<LeaseId>()?.group, Vec::new())
-        }
-        // An instance with this credential can read single keys too, and cannot list them.
-        ("GET", &["", "v1", "groups", name] | &["", "v1", "groups", name, "state"]) => {
-            Action::ShowGroup(group(name.to_owned())?)
-        }
-        // Its handler checks the topic, because the query says whether a publisher or a group registers.
-        ("PUT", &["", "v1", "topics", _, "schemas", _]) => Action::Authenticate,
-        ("GET", &["", "v1", "openapi.json"]) => Action::Authenticate,
-        _ => return Ok(None),
+        Permission::Operator => return Ok(None),
     }))
 }
 
@@ -166,11 +158,15 @@ fn is_local(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::{HeaderName, HeaderValue};
+    use axum::http::{HeaderName, HeaderValue, Method};
 
     use super::*;
 
     const TOKEN: &str = "0123456789abcdef";
+
+    fn permission(path: &str) -> Permission {
+        Matched::of(&Method::GET, path).permission
+    }
 
     fn access() -> AccessControl {
         AccessControl::new(Token::new(TOKEN.to_owned()))
@@ -178,7 +174,9 @@ mod tests {
 
     fn status(access: &AccessControl, path: &str, name: HeaderName, value: &str) -> u16 {
         let headers = HeaderMap::from_iter([(name, HeaderValue::from_str(value).unwrap())]);
-        access.check(path, &headers).map_or_else(|problem| problem.status().as_u16(), |_| 200)
+        access
+            .check(permission(path), &headers)
+            .map_or_else(|problem| problem.status().as_u16(), |_| 200)
     }
 
     /// With a token everything but the probes requires it: no token and many wrong tokens are
@@ -187,7 +185,7 @@ mod tests {
     fn the_token_is_demanded_everywhere() {
         let access = access();
         for path in ["/v1/topics", "/metrics", "/users", "/", "/livez/x", "/uix", "/nothing"] {
-            let bare = access.check(path, &HeaderMap::new());
+            let bare = access.check(permission(path), &HeaderMap::new());
             assert_eq!(bare.err().unwrap().status(), 401, "{path}");
             let ask = |value: &str| status(&access, path, header::AUTHORIZATION, value);
             assert_eq!(ask(&format!("Bearer {TOKEN}")), 200);
@@ -205,9 +203,41 @@ mod tests {
                 assert_eq!(ask(wrong), 401, "{wrong:?}");
             }
         }
-        for open in OPEN.into_iter().chain(["/ui", "/ui/", "/ui/app.js"]) {
-            assert!(access.check(open, &HeaderMap::new()).is_ok());
+        for open in ["/livez", "/readyz", "/startupz", "/ui", "/ui/", "/ui/app.js", "/ui/a/b"] {
+            assert!(access.check(permission(open), &HeaderMap::new()).is_ok());
         }
+    }
+
+    /// A route that needs no operator must be added here on purpose.
+    #[test]
+    fn only_these_routes_are_open_to_credentials_or_to_everybody() {
+        let (mut open, mut public) = (Vec::new(), Vec::new());
+        for route in Route::ALL {
+            let path = route.pattern().replace("{lease}", "1.f.group").replace(['{', '}'], "");
+            let matched = Matched::of(&route.method(), &path);
+            if matched.permission == Permission::Public {
+                public.push(path);
+                continue;
+            }
+            let action = action_of(matched, &path).unwrap();
+            open.extend(action.map(|it| (format!("{} {}", route.method(), route.pattern()), it)));
+            for other in [Method::HEAD, Method::PATCH] {
+                assert_eq!(Matched::of(&other, &path).permission, Permission::Operator);
+            }
+        }
+        let name = || group("group".to_owned()).unwrap();
+        let expected = [
+            ("POST /v1/topics/{topic}/events", Action::Publish(topic("topic".to_owned()).unwrap())),
+            ("POST /v1/groups/{group}/lease", Action::Consume(name(), Vec::new())),
+            ("POST /v1/leases/{lease}", Action::Consume(name(), Vec::new())),
+            ("GET /v1/groups/{group}", Action::ShowGroup(name())),
+            ("GET /v1/groups/{group}/state", Action::ShowGroup(name())),
+            ("PUT /v1/topics/{topic}/schemas/{type}", Action::Authenticate),
+            ("GET /v1/openapi.json", Action::Authenticate),
+        ];
+        assert_eq!(open, expected.map(|(route, action)| (route.to_owned(), action)));
+        assert_eq!(public, ["/livez", "/startupz", "/readyz", "/ui", "/ui/", "/ui/file"]);
+        assert_eq!(Matched::of(&Method::HEAD, "/livez").permission, Permission::Public);
     }
 
     #[test]
@@ -237,6 +267,6 @@ mod tests {
         ] {
             assert_eq!(status(&access, "/v1/topics", header::HOST, host), expected, "{host}");
         }
-        assert!(access.check("/v1/topics", &HeaderMap::new()).is_ok());
+        assert!(access.check(permission("/v1/topics"), &HeaderMap::new()).is_ok());
     }
 }

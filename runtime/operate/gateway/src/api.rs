@@ -1,13 +1,17 @@
 //! The handlers of the node's routes, and the state that they share.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::extract::Request;
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use tidings_admin::Admin;
+use tidings_api::routes::Route;
+use tidings_api::{Endpoint, HasBody};
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish::RawPublisher;
 use tidings_node::http_consumers::Leases;
@@ -18,40 +22,25 @@ use crate::caller::Caller;
 use crate::event_request::json_problem;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
-use crate::params::demand_json;
+use crate::params::{demand_json, query};
 use crate::problem::Problem;
 
 pub(crate) mod backup;
-
 pub(crate) mod bridges;
-
 pub(crate) mod chain;
 pub(crate) mod cluster;
-
 pub(crate) mod credentials;
-
-pub(crate) mod events;
-
-pub(crate) mod groups;
-
 pub(crate) mod dead_letters;
-
+pub(crate) mod events;
+pub(crate) mod files;
+pub(crate) mod groups;
 pub(crate) mod leases;
-
-pub(crate) mod openapi;
-
 pub(crate) mod probes;
-
 pub(crate) mod publish;
-
 pub(crate) mod scheduled;
-
 pub(crate) mod schemas;
-
 pub(crate) mod services;
-
 pub(crate) mod state;
-
 pub(crate) mod topics;
 
 /// State of all handlers. Cheap to clone.
@@ -108,27 +97,17 @@ impl Api {
         caller.until_revoked(node, self.shared.budget.read(body, n_bytes_max, share)).await?
     }
 
-    /// Reads the body of a command without parameters: an empty JSON object. It is required because
-    /// pages of other sites cannot send JSON (CSRF).
-    async fn read_empty(&self, request: axum::extract::Request) -> Result<(), Problem> {
-        #[derive(Deserialize)]
-        #[serde(deny_unknown_fields)]
-        struct EmptyBody {}
-        let EmptyBody {} = self.read_json(request).await?;
-        Ok(())
-    }
-
     /// Reads the JSON body of a command.
     async fn read_json<T: DeserializeOwned>(
         &self,
-        request: axum::extract::Request,
+        request: Incoming<impl HasBody<T>>,
     ) -> Result<T, Problem> {
         self.read_json_up_to(request, COMMAND_BYTES_MAX).await
     }
 
     async fn read_json_up_to<T: DeserializeOwned>(
         &self,
-        request: axum::extract::Request,
+        request: Incoming<impl HasBody<T>>,
         n_bytes_max: usize,
     ) -> Result<T, Problem> {
         Ok(self.hold_json(request, n_bytes_max).await?.0)
@@ -137,25 +116,75 @@ impl Api {
     /// Also returns the body. A request that may wait keeps it, so that its memory still counts.
     async fn hold_json<T: DeserializeOwned>(
         &self,
-        request: axum::extract::Request,
+        request: Incoming<impl HasBody<T>>,
         n_bytes_max: usize,
     ) -> Result<(T, RequestBody), Problem> {
-        demand_json(request.headers())?;
-        let caller = Caller::of(request.extensions());
-        let body = self.read_body(&caller, request.into_body(), n_bytes_max).await?;
+        demand_json(request.http.headers())?;
+        let caller = request.caller();
+        let body = self.read_body(&caller, request.http.into_body(), n_bytes_max).await?;
         let parser = || serde_json::from_slice(&body.bytes).map_err(|error| json_problem(&error));
         Ok((caller.parse(self.handle(), body.bytes.len(), parser).await?, body))
     }
 }
 
-pub(crate) type ApiResult = Result<Response, Problem>;
-
-fn json(status: StatusCode, value: &impl Serialize) -> Response {
-    let body = serde_json::to_vec(value).expect("what a node shows is always JSON");
-    let content_type = HeaderValue::from_static("application/json");
-    (status, [(header::CONTENT_TYPE, content_type)], body).into_response()
+/// A request to the route `E`.
+pub(crate) struct Call<E: Endpoint> {
+    path: E,
+    query: E::Query,
+    request: Incoming<E>,
 }
 
-fn ok(value: &impl Serialize) -> ApiResult {
-    Ok(json(StatusCode::OK, value))
+/// The headers and the unread body of a request to the route `E`.
+struct Incoming<E> {
+    http: Request,
+    route: PhantomData<E>,
+}
+
+impl<E: Endpoint<Query: DeserializeOwned>> Call<E> {
+    /// `params` are the names and the decoded values of the parameters in the path.
+    pub(crate) fn new(
+        route: Route,
+        mut params: Vec<(String, String)>,
+        http: Request,
+    ) -> Result<Self, Problem> {
+        let path = E::from_params(&mut |name| take_param(&mut params, name));
+        let query = if route.has_query() { query(http.uri()) } else { query(&Uri::default()) }?;
+        Ok(Self { path, query, request: Incoming { http, route: PhantomData } })
+    }
+}
+
+fn take_param(params: &mut Vec<(String, String)>, name: &str) -> String {
+    let idx = params.iter().position(|(own, _)| own == name);
+    params.swap_remove(idx.expect("the router has matched the pattern")).1
+}
+
+impl<E> Incoming<E> {
+    fn caller(&self) -> Caller {
+        Caller::of(self.http.extensions())
+    }
+}
+
+/// A response whose body is a `T`.
+pub(crate) struct Reply<T>(Response, PhantomData<T>);
+
+impl<T> IntoResponse for Reply<T> {
+    fn into_response(self) -> Response {
+        self.0
+    }
+}
+
+pub(crate) type ApiResult<T = ()> = Result<Reply<T>, Problem>;
+
+/// A response that the compiler cannot compare with its route: it is no JSON, or is written without a copy.
+fn untyped<T>(response: impl IntoResponse) -> ApiResult<T> {
+    Ok(Reply(response.into_response(), PhantomData))
+}
+
+fn json<T: Serialize>(status: StatusCode, value: &T) -> ApiResult<T> {
+    let body = serde_json::to_vec(value).expect("what a node shows is always JSON");
+    untyped((status, [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body))
+}
+
+fn ok<T: Serialize>(value: &T) -> ApiResult<T> {
+    json(StatusCode::OK, value)
 }

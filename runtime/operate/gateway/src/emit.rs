@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use serde::Deserialize;
 use serde_json::value::RawValue;
+use tidings_api::EmittedEvent;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish::RawPublisher;
@@ -36,12 +36,6 @@ pub(crate) struct Emitted {
     pub(crate) warnings: BTreeSet<String>,
 }
 
-/// The field that an emitted event has in addition to a published event.
-#[derive(Deserialize)]
-struct Target {
-    topic: TopicName,
-}
-
 impl Emitted {
     /// Adds an event that `group` emits while it handles `cause`.
     pub(crate) async fn push(
@@ -50,7 +44,8 @@ impl Emitted {
         (group, cause): (&GroupName, &LeasedEvent),
         (node, caller): (&NodeHandle, &Caller),
     ) -> Result<(), Problem> {
-        let Target { topic } = serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
+        let EmittedEvent { topic } =
+            serde_json::from_str(json.get()).map_err(|it| json_problem(&it))?;
         // The errors of a schema are only for callers that may publish to its topic.
         if self.sections.keys().all(|(allowed, _)| *allowed != topic) {
             caller.check(node, Action::Publish(topic.clone())).await?;

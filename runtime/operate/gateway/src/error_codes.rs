@@ -3,11 +3,10 @@
 //! Scripts rely on the codes: rows are added, and existing codes never change their meaning. A
 //! running node explains each code under `/v1/problems/{code}`.
 
-use serde::Serialize;
 use tidings_types::retry::RetryClass;
 
 /// One kind of error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ErrorCode {
     /// Such as `T0201`.
     pub code: &'static str,
@@ -15,14 +14,9 @@ pub struct ErrorCode {
     /// The problem's title.
     pub title: &'static str,
     /// Whether and how a client should retry.
-    #[serde(serialize_with = "word")]
     pub retry: RetryClass,
     /// Advice for the caller.
     pub help: &'static str,
-}
-
-fn word<S: serde::Serializer>(retry: &RetryClass, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(retry.as_str())
 }
 
 /// Finds a code's row.

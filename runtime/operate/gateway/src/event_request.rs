@@ -4,15 +4,13 @@
 //! to be JSON that consumers can decode, and never encoded again.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
-use serde::de::value::SeqAccessDeserializer;
-use serde::de::{IgnoredAny, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::error::Category;
-use serde_json::value::RawValue;
+use tidings_api::{EventBody, Text};
 use tidings_cloudevents::attribute::TRACE_CONTEXT;
 use tidings_cloudevents::{BadCloudEvent, Binding, CloudEvent, Fields};
 use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
@@ -23,7 +21,7 @@ use tidings_types::name::GroupName;
 
 use crate::error_codes;
 use crate::limits::{REQUEST_ENCODED_BYTES_MAX, TRACE_HEADER_BYTES_MAX};
-use crate::payload::{payload, present};
+use crate::payload::payload;
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
@@ -194,62 +192,11 @@ fn utf8(body: &[u8], has_lines: bool) -> Result<&str, Problem> {
     })
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct EventBody<'a> {
-    #[serde(borrow, default)]
-    id: Option<Text<'a>>,
-    #[serde(borrow, rename = "type")]
-    kind: Text<'a>,
-    #[serde(borrow, default)]
-    key: Option<Text<'a>>,
-    #[serde(borrow, default)]
-    time: Option<Text<'a>>,
-    #[serde(borrow, default)]
-    deliver_at: Option<Text<'a>>,
-    #[serde(borrow, default)]
-    headers: Option<HeaderPairs<'a>>,
-    #[serde(borrow, default, deserialize_with = "present")]
-    data: Option<&'a RawValue>,
-    #[serde(borrow, default)]
-    data_base64: Option<Text<'a>>,
-    // These fields are accepted and ignored, so that events read from a topic can be published as
-    // they are.
-    #[serde(default, rename = "topic")]
-    _topic: IgnoredAny,
-    #[serde(default, rename = "offset")]
-    _offset: IgnoredAny,
-    #[serde(default, rename = "partition")]
-    _partition: IgnoredAny,
-}
-
 /// The member by which a CloudEvent is recognized.
 #[derive(Deserialize)]
 struct Envelope {
     #[serde(rename = "specversion")]
     _version: IgnoredAny,
-}
-
-/// Names and values. A list, because a name can repeat and the order is kept.
-#[derive(Default)]
-struct HeaderPairs<'a>(Vec<(Text<'a>, Text<'a>)>);
-
-impl<'de: 'a, 'a> Deserialize<'de> for HeaderPairs<'a> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(Self::default())
-    }
-}
-
-impl<'de: 'a, 'a> Visitor<'de> for HeaderPairs<'a> {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(r#"headers as a list of pairs, such as [["tenant","acme"]]"#)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, pairs: A) -> Result<Self, A::Error> {
-        Vec::deserialize(SeqAccessDeserializer::new(pairs)).map(Self)
-    }
 }
 
 fn read_object(json: &str, line: usize) -> Result<EventRequest<'_>, Problem> {
@@ -300,34 +247,6 @@ pub(crate) fn json_problem(error: &serde_json::Error) -> Problem {
 
 fn time_ms(time: &str) -> Result<u64, Problem> {
     parse_time_ms(time).map_err(|why| Problem::new(error_codes::BAD_EVENT, format!("time: {why}")))
-}
-
-/// Borrows from the body unless the text has escapes. (`Option<Cow<str>>` always copies.)
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Text<'a>(pub(crate) Cow<'a, str>);
-
-impl<'de: 'a, 'a> Deserialize<'de> for Text<'a> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_str(TextVisitor)
-    }
-}
-
-struct TextVisitor;
-
-impl<'de> Visitor<'de> for TextVisitor {
-    type Value = Text<'de>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Self::Value, E> {
-        Ok(Text(Cow::Borrowed(text)))
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
-        Ok(Text(Cow::Owned(text.to_owned())))
-    }
 }
 
 #[cfg(test)]

@@ -2,14 +2,16 @@
 
 use axum::Router;
 use axum::extract::State;
+use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
+use tidings_api::routes::Route;
 use tidings_node::handle::NodeHandle;
 
 use crate::api::ApiResult;
-use crate::api::probes::{ReadyQuery, liveness, metrics_response, readiness};
+use crate::api::probes::{liveness, metrics_response, readiness};
 use crate::error_codes;
-use crate::params::QueryParams;
+use crate::params::query;
 use crate::problem::Problem;
 
 pub(crate) fn router(instance: NodeHandle) -> Router {
@@ -19,10 +21,10 @@ pub(crate) fn router(instance: NodeHandle) -> Router {
         Problem::new(error_codes::NOT_FOUND, detail)
     };
     Router::new()
-        .route("/livez", get(live))
-        .route("/startupz", get(live))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(metrics))
+        .route(Route::Livez.pattern(), get(live))
+        .route(Route::Startupz.pattern(), get(live))
+        .route(Route::Readyz.pattern(), get(ready))
+        .route(Route::Metrics.pattern(), get(metrics))
         .fallback(not_found)
         .with_state(instance)
 }
@@ -31,11 +33,8 @@ async fn live(State(instance): State<NodeHandle>) -> ApiResult {
     liveness(&instance)
 }
 
-async fn ready(
-    State(instance): State<NodeHandle>,
-    QueryParams(how): QueryParams<ReadyQuery>,
-) -> ApiResult {
-    readiness(instance.instance_checks(), &how)
+async fn ready(State(instance): State<NodeHandle>, uri: Uri) -> ApiResult {
+    readiness(instance.instance_checks(), &query(&uri)?)
 }
 
 async fn metrics(State(instance): State<NodeHandle>) -> Response {

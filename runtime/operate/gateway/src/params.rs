@@ -1,16 +1,16 @@
 //! Parses path parameters, query parameters and media types.
 
-use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, Uri, header};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use tidings_cloudevents::json as envelope;
 use tidings_types::name::{BadName, CredentialName, GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::error_codes;
+use crate::error_codes::{self, ErrorCode};
 use crate::page::Format;
 use crate::problem::Problem;
 
@@ -29,27 +29,21 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for PathPar
     }
 }
 
-/// The query parameters.
-pub(crate) struct QueryParams<T>(pub(crate) T);
-
-impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
-        let query: Result<Query<T>, QueryRejection> = Query::from_request_parts(parts, state).await;
-        match query {
-            Ok(Query(asked)) => Ok(Self(asked)),
-            Err(error) => Err(Problem::new(error_codes::BAD_QUERY, error.body_text())),
-        }
+/// Parses the query parameters.
+pub(crate) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
+    match Query::try_from_uri(uri) {
+        Ok(Query(asked)) => Ok(asked),
+        Err(error) => Err(Problem::new(error_codes::BAD_QUERY, error.body_text())),
     }
 }
 
-/// Whether a request only shows the changes that it would make.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct DryRun {
-    #[serde(default)]
-    pub(crate) dry_run: bool,
+/// Parses a name or a time in a query or a body. Clients send any text, so that only nodes need the rules.
+pub(crate) fn field<T: DeserializeOwned>(
+    code: &'static ErrorCode,
+    name: &str,
+    text: impl Into<Value>,
+) -> Result<T, Problem> {
+    T::deserialize(text.into()).map_err(|error| Problem::new(code, format!("{name}: {error}")))
 }
 
 pub(crate) fn topic(name: String) -> Result<TopicName, Problem> {
@@ -155,13 +149,6 @@ pub(crate) fn page_format(headers: &HeaderMap) -> Format {
 
 fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
-}
-
-/// For `deserialize_with` on an optional field of a body: many clients write `null` for "not set".
-pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
-) -> Result<T, D::Error> {
-    Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use tidings_api::json;
 
@@ -50,13 +49,6 @@ fn tokens(json: &[u8]) -> impl Iterator<Item = u8> {
         is_escaped = byte == b'\\' && !is_escaped;
         is_string || !byte.is_ascii_whitespace()
     })
-}
-
-/// For `deserialize_with` on `data`, where `null` is a payload and not an absent field.
-pub(crate) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
-    from: D,
-) -> Result<Option<T>, D::Error> {
-    T::deserialize(from).map(Some)
 }
 
 #[cfg(test)]

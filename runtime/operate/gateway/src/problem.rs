@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
 use tidings_admin::error::{
     EditError, FindError, ForgetError, MembershipError, RemoveError, SeekError, StateError,
 };
 use tidings_api::FieldError;
+use tidings_api::routes::ExplainCode;
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_node::http_consumers::LeaseError;
@@ -35,25 +35,6 @@ pub struct Problem {
     line: Option<usize>,
     start: Option<u64>,
     errors: Vec<FieldError>,
-}
-
-#[derive(Serialize)]
-struct ProblemBody<'a> {
-    r#type: String,
-    title: &'a str,
-    status: u16,
-    detail: &'a str,
-    code: &'a str,
-    retry: &'a str,
-    help: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retry_after_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    line: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    start: Option<u64>,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    errors: &'a [FieldError],
 }
 
 impl Problem {
@@ -113,18 +94,18 @@ impl Problem {
     }
 
     fn body(&self) -> Vec<u8> {
-        let body = ProblemBody {
-            r#type: format!("/v1/problems/{}", self.code.code),
-            title: self.code.title,
+        let body = tidings_api::Problem {
+            kind: ExplainCode::path(self.code.code),
+            title: self.code.title.to_owned(),
             status: self.status,
-            detail: &self.detail,
-            code: self.code.code,
-            retry: self.retry.as_str(),
-            help: self.code.help,
+            detail: self.detail.clone(),
+            code: self.code.code.to_owned(),
+            retry: self.retry.as_str().to_owned(),
+            help: Some(self.code.help.to_owned()),
             retry_after_ms: self.retry_after().map(|wait| wait.as_secs() * 1_000),
-            line: self.line,
+            line: self.line.map(|line| line as u64),
             start: self.start,
-            errors: &self.errors,
+            errors: self.errors.clone(),
         };
         serde_json::to_vec(&body).expect("a struct of text and numbers is always JSON")
     }

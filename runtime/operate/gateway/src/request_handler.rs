@@ -18,22 +18,21 @@ use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
+use tidings_api::routes::Route;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::Leases;
-use tidings_node::telemetry::spans::Parent;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
-use crate::api::openapi::check_query;
 use crate::connections::Connection;
 use crate::error_codes;
 use crate::forward;
 use crate::instance;
 use crate::live::Live;
 use crate::problem::Problem;
-use crate::routes::{RouteLabels, is_reserved, router};
+use crate::routes::{Matched, is_reserved, router};
 use crate::ui;
-use crate::user_routes::UserRoutes;
+use crate::user_routes::{UserRoutes, trace_parent};
 
 /// Metrics label of all users' routes, whose patterns are not known here.
 const USERS: &str = "user";
@@ -41,8 +40,9 @@ const USERS: &str = "user";
 /// The id of the cluster, in every response. In a request, it is the cluster that the caller means.
 const CLUSTER: HeaderName = HeaderName::from_static("tidings-cluster");
 
-/// Paths that are answered even if the node has no room for more clients: they say why.
-const MONITORING: [&str; 5] = ["/livez", "/readyz", "/startupz", "/metrics", "/v1/status"];
+/// Routes that are answered even if the node has no room for more clients: they say why.
+const MONITORING: [Route; 5] =
+    [Route::Livez, Route::Readyz, Route::Startupz, Route::Metrics, Route::ShowStatus];
 
 /// The clients that can reach the port that a request came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,6 @@ pub(crate) struct RequestHandler {
     api: Option<NodeApi>,
     ours: TowerToHyperService<Router>,
     users: UserRoutes,
-    labels: RouteLabels,
 }
 
 /// The parts that only the gateway of a node has.
@@ -75,9 +74,14 @@ struct NodeApi {
 
 impl NodeApi {
     /// Checks the caller, and notes it in the request and in its connection.
-    async fn admit(&self, head: &mut Parts, connection: &Connection) -> Result<(), Problem> {
-        let caller = self.access.check(head.uri.path(), &head.headers)?;
-        authorize(&caller, (&head.method, head.uri.path()), self.admin.node()).await?;
+    async fn admit(
+        &self,
+        head: &mut Parts,
+        matched: Matched,
+        connection: &Connection,
+    ) -> Result<(), Problem> {
+        let caller = self.access.check(matched.permission, &head.headers)?;
+        authorize(&caller, matched, head.uri.path(), self.admin.node()).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
             let cluster = self.admin.node().cluster_id();
             let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
@@ -106,7 +110,7 @@ impl RequestHandler {
 
     fn with(ours: Router, process: &NodeHandle, users: Router) -> Self {
         let users = UserRoutes::new(users, process.services_runtime().clone());
-        Self { api: None, ours: TowerToHyperService::new(ours), users, labels: RouteLabels::new() }
+        Self { api: None, ours: TowerToHyperService::new(ours), users }
     }
 
     /// Answers a request that another node has sent to this node.
@@ -143,24 +147,28 @@ impl RequestHandler {
     ) -> Response {
         let (began, (mut head, body)) = (Instant::now(), request.into_parts());
         let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
+        let matched = Matched::of(&head.method, head.uri.path());
         let access = match api {
-            Some(api) => {
-                api.admit(&mut head, connection).await.inspect_err(|_| connection.give_up_permit())
-            }
+            Some(api) => api
+                .admit(&mut head, matched, connection)
+                .await
+                .inspect_err(|_| connection.give_up_permit()),
             None => Ok(()),
         };
         let request = Request::from_parts(head, Body::new(body));
         let path = request.uri().path();
         let is_ours = audience == Audience::Operators && is_reserved(path);
-        let label = if is_ours { self.labels.of(path) } else { USERS };
+        let label = if is_ours { matched.pattern } else { USERS };
         let is_start_page =
             api.is_some() && path == "/" && matches!(*request.method(), Method::GET | Method::HEAD);
-        let access =
-            access.and_then(|()| check_query(request.method(), label, request.uri().query()));
+        let query = request.uri().query().filter(|_| is_ours);
+        let access = access.and_then(|()| matched.check_query(query));
         let is_refused = access.is_err();
         let mut response = match access {
             Err(problem) => problem.into_response(),
-            Ok(()) if !(has_permit || is_ours && MONITORING.contains(&path)) => {
+            Ok(())
+                if !(has_permit || is_ours && MONITORING.map(Route::pattern).contains(&path)) =>
+            {
                 let detail =
                     "the node has no free connection or file descriptor for another client";
                 Problem::new(error_codes::TOO_MANY_REQUESTS, detail).into_response()
@@ -173,7 +181,7 @@ impl RequestHandler {
         }
         // People open the node's address in a browser. A service can have that route for itself.
         if is_start_page && (is_refused || response.status() == StatusCode::NOT_FOUND) {
-            response = ui::redirect().await;
+            response = ui::redirect();
         }
         if let Some(api) = &self.api {
             api.admin.count_request(label, response.status().as_u16(), began.elapsed());
@@ -184,8 +192,7 @@ impl RequestHandler {
 
 async fn answer_ours(ours: &TowerToHyperService<Router>, request: Request) -> Response {
     let may_have_stored = request.method() == Method::POST;
-    let parent = Parent::of_request(|name| request.headers().get(name)?.to_str().ok());
-    match unless_panic(parent.around(pin!(ours.call(request)))).await {
+    match unless_panic(trace_parent(&request).around(pin!(ours.call(request)))).await {
         Some(Ok(response)) => response,
         None if may_have_stored => {
             let detail = "node panicked on this request; it may have been carried out";

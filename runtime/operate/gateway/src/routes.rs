@@ -1,17 +1,23 @@
-//! The table of the node's routes, and which node answers them.
+//! Gives each route of `tidings_api::routes` its handler and the node that answers, and finds the route of a request.
+
+use std::pin::Pin;
 
 use axum::Router;
-use axum::http::Uri;
-use axum::routing::{MethodRouter, delete, get, post, put};
+use axum::extract::{Request, State};
+use axum::http::{Method, Uri};
+use axum::response::{IntoResponse, Response};
+use axum::routing::on;
+use tidings_api::routes::{self, Route};
+use tidings_api::{Endpoint, Permission};
 
 use crate::api::{
-    Api, backup, bridges, chain, cluster, credentials, dead_letters, events, groups, leases,
-    openapi, probes, publish, scheduled, schemas, services, state, topics,
+    Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
+    groups, leases, probes, publish, scheduled, schemas, services, state, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
+use crate::params::PathParams;
 use crate::problem::Problem;
-use crate::ui;
 
 /// First path segments that are reserved for the node. All other segments belong to users' routes.
 const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz"];
@@ -19,117 +25,110 @@ const RESERVED: [&str; 6] = ["v1", "ui", "metrics", "livez", "readyz", "startupz
 /// Metrics label of requests to reserved paths without a route.
 const NONE: &str = "none";
 
-type Route = (&'static str, AnsweredBy, MethodRouter<Api>);
+/// All handlers have this one type, so that the generic code of axum is compiled once.
+type Handler = fn(Api, Vec<(String, String)>, Request) -> Answer;
+type Answer = Pin<Box<dyn Future<Output = Result<Response, Problem>> + Send>>;
 
-fn table() -> Vec<Route> {
-    general_routes().into_iter().chain(state_routes()).chain(schema_routes()).collect()
+/// It compiles only if each route has a handler, with the request and the response of that route.
+macro_rules! handlers {
+    ($($route:ident: $by:ident, $handler:path;)*) => {
+        fn handler_of(route: Route) -> (AnsweredBy, Handler) {
+            match route {$(
+                Route::$route => (AnsweredBy::$by, |api, params, request| Box::pin(async {
+                    let call = Call::<routes::$route>::new(Route::$route, params, request)?;
+                    let reply: Reply<<routes::$route as Endpoint>::Response> = $handler(api, call).await?;
+                    Ok(reply.into_response())
+                })),
+            )*}
+        }
+    };
 }
 
-#[expect(clippy::too_many_lines, reason = "one row for each route")]
-fn general_routes() -> Vec<Route> {
-    use AnsweredBy::{AnyNode, Leader, NodeOfLease, UpToDateNode};
-    vec![
-        ("/v1/topics/{topic}/events", AnyNode, post(publish::publish)),
-        ("/v1/topics/{topic}/events", UpToDateNode, get(events::read)),
-        ("/v1/topics/{topic}/events/{offset}", Leader, get(events::history_at)),
-        ("/v1/groups/{group}/lease", AnyNode, post(leases::lease)),
-        ("/v1/leases/{lease}", NodeOfLease, post(leases::report)),
-        ("/livez", AnyNode, get(probes::live)),
-        ("/readyz", AnyNode, get(probes::ready)),
-        ("/startupz", AnyNode, get(probes::live)),
-        ("/metrics", AnyNode, get(probes::metrics)),
-        ("/v1/status", AnyNode, get(probes::status)),
-        ("/v1/topics", UpToDateNode, get(topics::list).post(topics::create)),
-        (
-            "/v1/topics/{topic}",
-            UpToDateNode,
-            get(topics::show).put(topics::change).delete(topics::remove),
-        ),
-        ("/v1/groups", Leader, get(groups::list)),
-        (
-            "/v1/groups/{group}",
-            Leader,
-            get(groups::show).put(groups::change).delete(groups::remove),
-        ),
-        ("/v1/groups/{group}/topics/{topic}", Leader, delete(groups::unsubscribe)),
-        ("/v1/groups/{group}/dead", UpToDateNode, get(dead_letters::list_of)),
-        ("/v1/groups/{group}/dead/redrive", UpToDateNode, post(dead_letters::redrive)),
-        ("/v1/groups/{group}/dead/discard", UpToDateNode, post(dead_letters::discard)),
-        ("/v1/groups/{group}/seek", Leader, post(groups::seek)),
-        ("/v1/groups/{group}/pause", Leader, post(groups::pause)),
-        ("/v1/groups/{group}/resume", Leader, post(groups::resume)),
-        ("/v1/groups/{group}/forget", Leader, post(groups::forget)),
-        ("/v1/groups/{group}/retrying", UpToDateNode, get(groups::retrying)),
-        ("/v1/groups/{group}/retry", UpToDateNode, post(groups::retry)),
-        ("/v1/groups/{group}/dead-letter", UpToDateNode, post(groups::dead_letter)),
-        ("/v1/groups/{group}/dead/{topic}/{offset}", Leader, get(dead_letters::show)),
-        ("/v1/groups/{group}/dead/{topic}/{offset}", UpToDateNode, put(dead_letters::edit)),
-        ("/v1/dead", UpToDateNode, get(dead_letters::list)),
-        ("/v1/services", AnyNode, get(services::list)),
-        ("/v1/services/{group}", AnyNode, get(services::show)),
-        ("/v1/events/{id}", Leader, get(events::history)),
-        ("/v1/chain", Leader, get(chain::show)),
-        ("/v1/services/{group}/restart", AnyNode, post(services::restart)),
-        ("/v1/live", AnyNode, get(cluster::live)),
-        ("/v1/nodes", AnyNode, get(cluster::nodes)),
-        ("/v1/nodes/remove", Leader, post(cluster::remove)),
-        ("/v1/nodes/continue-without", AnyNode, post(cluster::continue_without)),
-        ("/v1/nodes/{node}/drain", AnyNode, post(cluster::drain)),
-        ("/v1/instances", AnyNode, get(cluster::instances)),
-        ("/v1/credentials", UpToDateNode, get(credentials::list).post(credentials::create)),
-        (
-            "/v1/credentials/{name}",
-            UpToDateNode,
-            get(credentials::show).delete(credentials::revoke),
-        ),
-        ("/v1/credentials/{name}/permissions", UpToDateNode, put(credentials::set_permissions)),
-        ("/v1/credentials/{name}/rotate", UpToDateNode, post(credentials::rotate)),
-        ("/v1/history", AnyNode, get(cluster::history)),
-        ("/v1/incidents", AnyNode, get(cluster::incidents)),
-        ("/v1/bridges", AnyNode, get(bridges::list)),
-        ("/v1/scheduled", UpToDateNode, get(scheduled::list)),
-        ("/v1/scheduled/{id}", UpToDateNode, delete(scheduled::cancel)),
-        ("/v1/backup/state", UpToDateNode, get(backup::state)),
-        ("/v1/backup/events", UpToDateNode, get(backup::events)),
-        ("/v1/backup/rows", UpToDateNode, get(backup::rows)),
-        ("/v1/backup/entries", UpToDateNode, get(backup::entries)),
-        ("/v1/problems/{code}", AnyNode, get(probes::problem)),
-        ("/v1/openapi.json", AnyNode, get(openapi::document)),
-        ("/ui", AnyNode, get(ui::redirect)),
-        ("/ui/", AnyNode, get(ui::index)),
-        ("/ui/{file}", AnyNode, get(ui::file)),
-    ]
-}
-
-fn state_routes() -> Vec<Route> {
-    use AnsweredBy::{Leader, UpToDateNode};
-    vec![
-        ("/v1/groups/{group}/state", UpToDateNode, get(state::show)),
-        ("/v1/groups/{group}/state", Leader, put(state::set).delete(state::remove)),
-        ("/v1/groups/{group}/state/keys", UpToDateNode, get(state::keys)),
-        ("/v1/groups/{group}/state/timers", UpToDateNode, get(state::timers)),
-        ("/v1/groups/{group}/state/reset", Leader, post(state::reset)),
-    ]
-}
-
-fn schema_routes() -> Vec<Route> {
-    use AnsweredBy::UpToDateNode;
-    vec![
-        ("/v1/schemas", UpToDateNode, get(schemas::list)),
-        ("/v1/topics/{topic}/schemas", UpToDateNode, get(schemas::show)),
-        (
-            "/v1/topics/{topic}/schemas/{type}",
-            UpToDateNode,
-            put(schemas::register).delete(schemas::remove),
-        ),
-        ("/v1/asyncapi", UpToDateNode, get(schemas::asyncapi)),
-    ]
+handlers! {
+    Publish: AnyNode, publish::publish;
+    ReadEvents: UpToDateNode, events::read;
+    ShowEventAt: Leader, events::history_at;
+    ShowEvent: Leader, events::history;
+    ShowChain: Leader, chain::show;
+    ExportState: UpToDateNode, backup::state;
+    ExportEvents: UpToDateNode, backup::events;
+    ExportRows: UpToDateNode, backup::rows;
+    ExportEntries: UpToDateNode, backup::entries;
+    ListScheduled: UpToDateNode, scheduled::list;
+    CancelScheduled: UpToDateNode, scheduled::cancel;
+    Lease: AnyNode, leases::lease;
+    Report: NodeOfLease, leases::report;
+    ListTopics: UpToDateNode, topics::list;
+    CreateTopic: UpToDateNode, topics::create;
+    ShowTopic: UpToDateNode, topics::show;
+    ChangeTopic: UpToDateNode, topics::change;
+    RemoveTopic: UpToDateNode, topics::remove;
+    ListGroups: Leader, groups::list;
+    ShowGroup: Leader, groups::show;
+    ChangeGroup: Leader, groups::change;
+    RemoveGroup: Leader, groups::remove;
+    PauseGroup: Leader, groups::pause;
+    ResumeGroup: Leader, groups::resume;
+    Seek: Leader, groups::seek;
+    Unsubscribe: Leader, groups::unsubscribe;
+    ForgetType: Leader, groups::forget;
+    ListRetrying: UpToDateNode, groups::retrying;
+    Retry: UpToDateNode, groups::retry;
+    ShowState: UpToDateNode, state::show;
+    SetState: Leader, state::set;
+    RemoveState: Leader, state::remove;
+    ListStates: UpToDateNode, state::keys;
+    ListTimers: UpToDateNode, state::timers;
+    ResetState: Leader, state::reset;
+    AddDeadLetter: UpToDateNode, groups::dead_letter;
+    ListDeadLetters: UpToDateNode, dead_letters::list;
+    ListDeadLettersOfGroup: UpToDateNode, dead_letters::list_of;
+    ShowDeadLetter: Leader, dead_letters::show;
+    EditDeadLetter: UpToDateNode, dead_letters::edit;
+    Redrive: UpToDateNode, dead_letters::redrive;
+    Discard: UpToDateNode, dead_letters::discard;
+    ListServices: AnyNode, services::list;
+    ShowService: AnyNode, services::show;
+    RestartService: AnyNode, services::restart;
+    ListInstances: AnyNode, cluster::instances;
+    ListBridges: AnyNode, bridges::list;
+    ListCredentials: UpToDateNode, credentials::list;
+    CreateCredential: UpToDateNode, credentials::create;
+    ShowCredential: UpToDateNode, credentials::show;
+    RevokeCredential: UpToDateNode, credentials::revoke;
+    SetPermissions: UpToDateNode, credentials::set_permissions;
+    RotateCredential: UpToDateNode, credentials::rotate;
+    ListSchemas: UpToDateNode, schemas::list;
+    ShowSchemas: UpToDateNode, schemas::show;
+    RegisterSchema: UpToDateNode, schemas::register;
+    RemoveSchemas: UpToDateNode, schemas::remove;
+    DescribeEvents: UpToDateNode, schemas::asyncapi;
+    ShowStatus: AnyNode, probes::status;
+    Watch: AnyNode, cluster::live;
+    ListNodes: AnyNode, cluster::nodes;
+    DrainNode: AnyNode, cluster::drain;
+    RemoveNodes: Leader, cluster::remove;
+    ContinueWithout: AnyNode, cluster::continue_without;
+    ShowHistory: AnyNode, cluster::history;
+    ListIncidents: AnyNode, cluster::incidents;
+    ExplainCode: AnyNode, probes::problem;
+    DescribeApi: AnyNode, files::openapi;
+    Livez: AnyNode, probes::live;
+    Startupz: AnyNode, probes::live;
+    Readyz: AnyNode, probes::ready;
+    Metrics: AnyNode, probes::metrics;
+    ToDashboard: AnyNode, files::to_dashboard;
+    Dashboard: AnyNode, files::dashboard;
+    DashboardFile: AnyNode, files::dashboard_file;
 }
 
 /// The router with all routes of the node, and the responses for unknown paths and methods.
 pub(crate) fn router(api: Api) -> Router {
-    let router = table().into_iter().fold(Router::new(), |router, (pattern, by, methods)| {
-        router.route(pattern, by.wrap(methods, &api))
+    let router = Route::ALL.iter().fold(Router::new(), |router, &route| {
+        let (by, handler) = handler_of(route);
+        let handler = move |State(api), PathParams(params), request| handler(api, params, request);
+        let method = route.method().try_into().expect("the table has only standard methods");
+        router.route(route.pattern(), by.wrap(on(method, handler), &api))
     });
     router.fallback(no_route).method_not_allowed_fallback(no_method).with_state(api)
 }
@@ -152,22 +151,50 @@ pub(crate) fn is_reserved(path: &str) -> bool {
     RESERVED.contains(&first)
 }
 
-/// The patterns of the node's routes, the most used route first.
-#[derive(Debug)]
-pub(crate) struct RouteLabels {
-    patterns: Vec<&'static str>,
+/// The facts that the route table has about a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Matched {
+    /// `None` for an unknown path or method.
+    route: Option<Route>,
+    /// It is also the label in metrics, because paths would make unbounded labels.
+    pub(crate) pattern: &'static str,
+    pub(crate) permission: Permission,
 }
 
-impl RouteLabels {
-    pub(crate) fn new() -> Self {
-        Self { patterns: table().into_iter().map(|(pattern, ..)| pattern).collect() }
+impl Matched {
+    pub(crate) fn of(method: &Method, path: &str) -> Self {
+        let table = if is_reserved(path) { Route::ALL } else { &[] };
+        let mut routes = table.iter().copied().filter(|it| matches(it.pattern(), path)).peekable();
+        let (first, route) = (routes.peek().copied(), routes.find(|it| it.method() == method));
+        let permission = match (route, first.map(Route::permission)) {
+            (Some(route), _) => route.permission(),
+            // Neither `HEAD /livez` nor a missing file of the dashboard needs a token.
+            (None, Some(Permission::Public)) => Permission::Public,
+            (None, _) if path.starts_with(Route::Dashboard.pattern()) => Permission::Public,
+            (None, _) => Permission::Operator,
+        };
+        Self { route, pattern: first.map_or(NONE, Route::pattern), permission }
     }
 
-    /// The metrics label of a reserved path: its pattern, because paths would make unbounded
-    /// labels.
-    pub(crate) fn of(&self, path: &str) -> &'static str {
-        let found = self.patterns.iter().find(|pattern| matches(pattern, path));
-        found.copied().unwrap_or(NONE)
+    /// The segment of the path for a parameter such as `{group}`. It is empty, and so no name, if there is none.
+    pub(crate) fn param<'a>(self, path: &'a str, name: &str) -> &'a str {
+        let mut segments = self.pattern.split('/').zip(path.split('/'));
+        segments.find(|(own, _)| *own == name).map_or("", |(_, segment)| segment)
+    }
+
+    /// Refuses a query if the route takes none: a command must not ignore a `dry_run` or a `topic`. The other routes
+    /// refuse unknown parameters when they parse their query.
+    pub(crate) fn check_query(self, query: Option<&str>) -> Result<(), Problem> {
+        let route = self.route.filter(|route| route.is_versioned() && !route.has_query());
+        let Some((route, query)) = route.zip(query.filter(|it| !it.is_empty())) else {
+            return Ok(());
+        };
+        let name: String =
+            query.chars().take_while(|it| !matches!(it, '=' | '&')).take(80).collect();
+        let route = format!("{} {}", route.method(), self.pattern);
+        let detail =
+            format!("unknown parameter `{name}`: {route} takes no query; nothing was done");
+        Err(Problem::new(error_codes::BAD_QUERY, detail))
     }
 }
 
@@ -186,28 +213,21 @@ fn matches(pattern: &str, path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::sync::Arc;
 
-    use axum::body::Body;
-    use axum::http::{Request, header};
-    use hyper::service::Service;
-    use hyper_util::service::TowerToHyperService;
-    use tidings_admin::Admin;
-    use tidings_node::testkit::{TestCore, TestOptions};
+    use serde_json::Value;
 
     use super::*;
 
     /// Every route has its own label: each pattern is turned into a path and looked up.
     #[test]
     fn labels_follow_the_table() {
-        let labels = RouteLabels::new();
-        for (pattern, ..) in table() {
+        for pattern in Route::ALL.iter().map(|route| route.pattern()) {
             let path = pattern.replace(['{', '}'], "");
-            assert_eq!(labels.of(&path), pattern, "{path}");
+            assert_eq!(Matched::of(&Method::GET, &path).pattern, pattern, "{path}");
             assert!(is_reserved(&path), "{path}");
         }
         for unknown in ["/v1", "/v1/topics/", "/v1/topics//events", "/livez/x", "/v1/nothing"] {
-            assert_eq!(labels.of(unknown), NONE, "{unknown}");
+            assert_eq!(Matched::of(&Method::GET, unknown).pattern, NONE, "{unknown}");
             assert!(is_reserved(unknown), "{unknown}");
         }
         for theirs in ["/", "/uix", "/users", "/users/v1", "/v1x", "/analytics/signups", ""] {
@@ -216,35 +236,76 @@ mod tests {
     }
 
     /// The OpenAPI document has every route below `/v1` with exactly its methods, and no other route.
-    #[tokio::test]
-    async fn the_openapi_document_has_every_route() {
-        let node = TestCore::start(TestOptions::default()).await.unwrap();
-        let api = Api::new(Admin::start(&node.handle, Arc::default()));
-        let mut routed = BTreeSet::new();
-        for (pattern, _, methods) in table().into_iter().filter(|it| it.0.starts_with("/v1/")) {
-            // The response to an unsupported method lists the supported methods.
-            let request = Request::trace("/").body(Body::empty()).unwrap();
-            let service = TowerToHyperService::new(methods.with_state::<()>(api.clone()));
-            let response = service.call(request).await.unwrap();
-            let allowed = response.headers()[header::ALLOW].to_str().unwrap().to_lowercase();
-            let allowed = allowed.split(',').filter(|method| *method != "head");
-            routed.extend(allowed.map(|method| format!("{method} {pattern}")));
-        }
-        let document: serde_json::Value = serde_json::from_str(openapi::DOCUMENT).unwrap();
+    #[test]
+    fn the_openapi_document_has_every_route() {
+        let name = |it: &Route| format!("{} {}", it.method().as_str().to_lowercase(), it.pattern());
+        let routed: BTreeSet<_> =
+            Route::ALL.iter().filter(|it| it.is_versioned()).map(name).collect();
+        let document: Value = serde_json::from_str(files::OPENAPI).unwrap();
         let mut described = BTreeSet::new();
         for (path, item) in document["paths"].as_object().unwrap() {
-            let methods = item.as_object().unwrap().keys().filter(|key| *key != "parameters");
+            let methods = item.as_object().unwrap().keys();
             described.extend(methods.map(|method| format!("{method} {path}")));
         }
         let different: Vec<_> = routed.symmetric_difference(&described).collect();
-        assert!(different.is_empty(), "openapi.json and the route table differ in {different:?}");
+        assert!(different.is_empty(), "run `cargo openapi` for {different:?}");
+    }
+
+    /// Otherwise the router could run the handler of one route with the permission of another route.
+    #[test]
+    fn no_path_matches_two_patterns() {
+        let patterns: BTreeSet<_> = Route::ALL.iter().map(|route| route.pattern()).collect();
+        for (first, second) in patterns.iter().flat_map(|a| patterns.iter().map(move |b| (a, b))) {
+            let segments = first.split('/').zip(second.split('/'));
+            let path: Vec<_> =
+                segments.map(|(a, b)| if a.starts_with('{') { b } else { a }).collect();
+            let path = path.join("/");
+            assert_eq!(matches(first, &path) && matches(second, &path), first == second, "{path}");
+        }
+    }
+
+    /// The attributes of utoipa take only literals, which could drift from the limits.
+    #[test]
+    fn the_openapi_document_has_the_real_limits() {
+        let document: Value = serde_json::from_str(files::OPENAPI).unwrap();
+        let field =
+            |of: &str, name: &str| &document["components"]["schemas"][of]["properties"][name];
+        let limit = |route: Route| {
+            let parameters = document["paths"][route.pattern()]["get"]["parameters"].as_array();
+            &parameters.unwrap().iter().find(|it| it["name"] == "limit").unwrap()["schema"]
+        };
+        for (schema, range, default) in [
+            (field("LeaseRequest", "max_events"), limits::LEASE_EVENTS, None),
+            (
+                field("LeaseRequest", "wait_ms"),
+                limits::LEASE_WAIT_MS,
+                Some(limits::LEASE_WAIT_MS_DEFAULT),
+            ),
+            (field("LeaseRequest", "lease_ms"), limits::LEASE_MS, Some(limits::LEASE_MS_DEFAULT)),
+            (field("Outcome", "delay_ms"), limits::RETRY_DELAY_MS, None),
+            (
+                limit(Route::ReadEvents),
+                1..=limits::PAGE_EVENTS_MAX as u64,
+                Some(limits::PAGE_EVENTS_DEFAULT as u64),
+            ),
+            (
+                limit(Route::ListStates),
+                1..=limits::PAGE_KEYS_MAX as u64,
+                Some(limits::PAGE_KEYS_DEFAULT as u64),
+            ),
+        ] {
+            assert_eq!(schema["minimum"], *range.start(), "{schema}");
+            assert_eq!(schema["maximum"], *range.end(), "{schema}");
+            let is_named = |it| schema.to_string().contains(&format!("The default is {it}."));
+            assert!(default.is_none_or(is_named), "{schema}");
+        }
     }
 
     /// The HTTP reference has every route.
     #[test]
     fn routes_are_documented() {
         let reference = include_str!("../../../../docs/http.md");
-        for (pattern, ..) in table() {
+        for pattern in Route::ALL.iter().map(|route| route.pattern()) {
             let is_route = |text: &str| text.split(['`', ' ', '?']).any(|word| word == pattern);
             assert!(reference.lines().any(is_route), "{pattern} is not in docs/http.md");
         }

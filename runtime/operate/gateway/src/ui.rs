@@ -3,7 +3,7 @@
 //! The files contain no data, so they need no token. The page asks for the token and reads `/v1`
 //! like any other client.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::DefaultHasher;
 use std::io::Write;
 use std::sync::LazyLock;
 
@@ -14,12 +14,11 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use crate::error_codes;
-use crate::params::PathParams;
 use crate::problem::Problem;
 
 /// Where browsers are sent to.
 const HOME: &str = "/ui/";
-const INDEX: &str = "index.html";
+pub(crate) const INDEX: &str = "index.html";
 
 /// The page may load only its own files, and may not turn text into HTML or code. So markup in an
 /// event stays text, even if the page has a defect.
@@ -132,22 +131,15 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
     accepted.is_some_and(|accepted| accepted.split(',').any(|coding| coding.trim() == "gzip"))
 }
 
-pub(crate) async fn index(headers: HeaderMap) -> Result<Response, Problem> {
-    file(PathParams(INDEX.to_owned()), headers).await
-}
-
-pub(crate) async fn file(
-    PathParams(name): PathParams<String>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+pub(crate) fn file(name: &str, headers: &HeaderMap) -> Result<Response, Problem> {
     match FILES.iter().find(|file| file.name == name) {
-        Some(file) => Ok(file.response(&headers)),
+        Some(file) => Ok(file.response(headers)),
         None => Err(Problem::new(error_codes::NO_ROUTE, "the dashboard has no such file")),
     }
 }
 
 /// Sends browsers to the dashboard.
-pub(crate) async fn redirect() -> Response {
+pub(crate) fn redirect() -> Response {
     let headers = [(header::LOCATION, HeaderValue::from_static(HOME))];
     (StatusCode::TEMPORARY_REDIRECT, headers).into_response()
 }
@@ -156,15 +148,15 @@ pub(crate) async fn redirect() -> Response {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn files_are_served_compressed_and_once() {
+    #[test]
+    fn files_are_served_compressed_and_once() {
         let gzip = HeaderMap::from_iter([(header::ACCEPT_ENCODING, "br, gzip".parse().unwrap())]);
-        let response = index(gzip).await.unwrap();
+        let response = file(INDEX, &gzip).unwrap();
         assert_eq!(response.headers()[header::CONTENT_ENCODING], "gzip");
         let etag = response.headers()[header::ETAG].clone();
         let known = HeaderMap::from_iter([(header::IF_NONE_MATCH, etag)]);
-        assert_eq!(index(known).await.unwrap().status(), StatusCode::NOT_MODIFIED);
-        let missing = file(PathParams("../app.js".to_owned()), HeaderMap::new()).await;
+        assert_eq!(file(INDEX, &known).unwrap().status(), StatusCode::NOT_MODIFIED);
+        let missing = file("../app.js", &HeaderMap::new());
         assert_eq!(missing.unwrap_err().status(), 404);
     }
 }

@@ -93,8 +93,7 @@ async fn run(
     request: Request,
     permit: OwnedSemaphorePermit,
 ) -> Response {
-    let parent = Parent::of_request(|name| request.headers().get(name)?.to_str().ok());
-    let Ok(response) = parent.around(pin!(routes.call(request))).await;
+    let Ok(response) = trace_parent(&request).around(pin!(routes.call(request))).await;
     let response = as_problem(response).await;
     let (parts, body) = response.into_parts();
     let body = if is_short(&body, USER_ANSWER_BYTES_MAX) {
@@ -213,6 +212,11 @@ impl HttpBody for DeadlineBody {
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
+}
+
+/// The span that the headers of a request name as its parent.
+pub(crate) fn trace_parent(request: &Request) -> Parent {
+    Parent::of_request(|name| request.headers().get(name)?.to_str().ok())
 }
 
 #[cfg(test)]

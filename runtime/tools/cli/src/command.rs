@@ -1,7 +1,6 @@
 //! The commands, one module each.
 
 // Modules that several commands share come first.
-mod event_ref;
 
 mod event_text;
 mod event_tree;

@@ -9,10 +9,12 @@ use std::time::Duration;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{self, SendRequest, handshake};
-use hyper::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, Uri};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
+use tidings_api::BINARY;
+use tidings_api::routes::Route;
 use tidings_config::config::Secret;
 use tidings_types::limits::CHECKPOINT_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,15 +23,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::error::{ClientError, Problem};
+use crate::error::{ClientError, parse_problem};
 use crate::tls;
-
-/// Content type of one event, and of every other request.
-pub const JSON: &str = "application/json";
-/// Content type of several events, one per line.
-pub const NDJSON: &str = "application/x-ndjson";
-/// Content type of the parts of a backup.
-pub(crate) const BINARY: &str = "application/octet-stream";
 
 /// Longer than the timeouts of the node, which then reports an unknown outcome itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,9 +71,14 @@ pub struct Response {
 pub(crate) struct Call<'a> {
     pub(crate) method: Method,
     pub(crate) path: &'a str,
-    pub(crate) accept: &'a str,
     /// The content type and the content.
     pub(crate) body: Option<(&'a str, Bytes)>,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn of<T>(request: &'a tidings_api::Request<T>) -> Self {
+        Self { method: request.method.clone(), path: &request.path, body: request.body.clone() }
+    }
 }
 
 impl Connection {
@@ -110,9 +110,17 @@ impl Connection {
         Ok(())
     }
 
+    /// Sends a request of the API, waits up to 10 s for the response, and [decodes](Response::json) it.
+    pub async fn call<T: DeserializeOwned>(
+        &mut self,
+        request: tidings_api::Request<T>,
+    ) -> Result<T, ClientError> {
+        self.send(&Call::of(&request), RESPONSE_TIMEOUT).await?.json()
+    }
+
     /// Sends a GET request, and waits up to 10 s for the response.
     pub async fn get(&mut self, path: &str) -> Result<Response, ClientError> {
-        let call = Call { method: Method::GET, path, accept: "*/*", body: None };
+        let call = Call { method: Method::GET, path, body: None };
         self.send(&call, RESPONSE_TIMEOUT).await
     }
 
@@ -124,12 +132,12 @@ impl Connection {
         body: impl Into<Bytes>,
     ) -> Result<Response, ClientError> {
         let body = Some((content_type, body.into()));
-        self.send(&Call { method: Method::POST, path, accept: "*/*", body }, RESPONSE_TIMEOUT).await
+        self.send(&Call { method: Method::POST, path, body }, RESPONSE_TIMEOUT).await
     }
 
     /// Whether the node responds and says that it is ready.
     pub async fn is_node_ready(&mut self) -> bool {
-        self.get("/readyz").await.is_ok_and(|response| response.status == 200)
+        self.get(Route::Readyz.pattern()).await.is_ok_and(|response| response.status == 200)
     }
 
     pub(crate) async fn send(
@@ -165,8 +173,7 @@ impl Connection {
         let mut request = Request::builder()
             .method(&call.method)
             .uri(uri.path_and_query().map_or("/", |path| path.as_str()))
-            .header(HOST, uri.authority().map_or("", |host| host.as_str()))
-            .header(ACCEPT, call.accept);
+            .header(HOST, uri.authority().map_or("", |host| host.as_str()));
         if !self.token.is_empty() {
             request = request.header(AUTHORIZATION, format!("Bearer {}", self.token.expose()));
         }
@@ -229,28 +236,15 @@ impl Response {
         if (200..300).contains(&self.status) {
             return Ok(self);
         }
-        Err(ClientError::Refused(Box::new(Problem::parse(self.status, &self.body))))
+        Err(ClientError::Refused(Box::new(parse_problem(self.status, &self.body))))
     }
 
     /// Decodes the body of a [successful](Self::success) response. Fails with
     /// [`ClientError::NotUnderstood`] if the body is not a `T`.
     pub fn json<T: DeserializeOwned>(self) -> Result<T, ClientError> {
-        let response = self.success()?;
-        response.decode(&response.body)
-    }
-
-    /// As [`Self::json`], for a body with one value per line.
-    pub fn lines<T: DeserializeOwned>(self) -> Result<Vec<T>, ClientError> {
-        let response = self.success()?;
-        let lines = response.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        lines.map(|line| response.decode(line)).collect()
-    }
-
-    fn decode<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, ClientError> {
-        serde_json::from_slice(json).map_err(|error| ClientError::NotUnderstood {
-            server: self.server.clone(),
-            reason: error.to_string(),
-        })
+        let Self { server, body, .. } = self.success()?;
+        serde_json::from_slice(&body)
+            .map_err(|error| ClientError::NotUnderstood { server, reason: error.to_string() })
     }
 }
 

@@ -4,6 +4,8 @@
 //! builds on it: it decodes JSON, and asks the next node of a cluster when that is safe. Their
 //! [`ClientError`] tells a request that was certainly not sent from a request whose outcome is
 //! unknown.
+//!
+//! Both send the typed requests of [`tidings_api::routes`]: `client.call(ShowGroup::request("mail"))`.
 
 // In dependency order: each module uses only the modules above it.
 mod error;
@@ -16,9 +18,8 @@ mod publish;
 
 mod node_client;
 
-mod credentials;
-
-pub use connection::{Connection, JSON, NDJSON, Response};
-pub use error::{ClientError, Problem};
-pub use node_client::{NodeClient, segment};
+pub use connection::{Connection, Response};
+pub use error::ClientError;
+pub use node_client::NodeClient;
 pub use publish::PublishOutcome;
+pub use tidings_api::{JSON, NDJSON, Problem, segment};

@@ -3,8 +3,9 @@
 //! If several nodes are configured, the next node is asked when a node does not answer. Only a
 //! request that was certainly not carried out is sent again, or a request that changes nothing.
 
-use std::fmt::{self, Write};
+use std::fmt;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -12,15 +13,19 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use hyper::body::Bytes;
 use serde::de::DeserializeOwned;
+use tidings_api::Request;
+use tidings_api::routes::Route;
 use tidings_config::config::{Config, Secret};
 
-use crate::connection::{BINARY, Call, Connection, JSON, NDJSON, Response};
+use crate::connection::{Call, Connection, Response};
 use crate::error::ClientError;
 
 /// A node that does not answer a probe for this long is skipped.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 type OnSwitch = Arc<dyn Fn(&ClientError, &str) + Send + Sync>;
+
+type Sending<'a> = Pin<Box<dyn Future<Output = Result<Response, ClientError>> + Send + 'a>>;
 
 /// A client that talks to one node at a time. Its clones share their connections.
 #[derive(Clone)]
@@ -76,50 +81,24 @@ impl NodeClient {
         &servers.get(current.load(Ordering::Relaxed)).expect("it is an index of `servers`").url
     }
 
-    /// Requests JSON.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        self.send(Call { method: Method::GET, path, accept: JSON, body: None }).await?.json()
+    /// Sends a request, and decodes its response.
+    pub async fn call<T: DeserializeOwned>(&self, request: Request<T>) -> Result<T, ClientError> {
+        self.send(Call::of(&request)).await?.json()
     }
 
-    /// Requests one JSON value per line.
-    pub async fn lines<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, ClientError> {
-        self.send(Call { method: Method::GET, path, accept: NDJSON, body: None }).await?.lines()
+    /// Sends a request whose response is not JSON.
+    pub async fn bytes(&self, request: &Request<()>) -> Result<Bytes, ClientError> {
+        Ok(self.send(Call::of(request)).await?.body)
     }
 
-    /// Requests binary data.
-    pub async fn bytes(&self, path: &str) -> Result<Bytes, ClientError> {
-        Ok(self.send(Call { method: Method::GET, path, accept: BINARY, body: None }).await?.body)
-    }
-
-    /// Posts a body of this content type and expects JSON.
-    pub async fn post<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        content_type: &str,
-        body: impl Into<Bytes>,
-    ) -> Result<T, ClientError> {
-        let body = Some((content_type, body.into()));
-        self.send(Call { method: Method::POST, path, accept: JSON, body }).await?.json()
-    }
-
-    /// Puts a body of this content type and expects JSON.
-    pub async fn put<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        content_type: &str,
-        body: impl Into<Bytes>,
-    ) -> Result<T, ClientError> {
-        let body = Some((content_type, body.into()));
-        self.send(Call { method: Method::PUT, path, accept: JSON, body }).await?.json()
-    }
-
-    /// Deletes a resource, and returns its description.
-    pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        self.send(Call { method: Method::DELETE, path, accept: JSON, body: None }).await?.json()
+    /// Boxed, so that only this crate compiles the code.
+    #[inline(never)]
+    fn send<'a>(&'a self, call: Call<'a>) -> Sending<'a> {
+        Box::pin(self.send_in_turn(call))
     }
 
     /// Sends the request to one node after the other.
-    async fn send(&self, call: Call<'_>) -> Result<Response, ClientError> {
+    async fn send_in_turn(&self, call: Call<'_>) -> Result<Response, ClientError> {
         let Shared { servers, current, has_answered, wait_max, .. } = &*self.shared;
         let deadline = Instant::now() + *wait_max;
         let in_turn = servers.iter().enumerate().cycle().skip(current.load(Ordering::Relaxed));
@@ -165,7 +144,7 @@ impl NodeClient {
 
     /// Fails if the node does not answer at all.
     async fn probe(&self, server: &Server) -> Result<(), ClientError> {
-        let call = Call { method: Method::GET, path: "/livez", accept: JSON, body: None };
+        let call = Call { method: Method::GET, path: Route::Livez.pattern(), body: None };
         match self.send_to(server, &call, PROBE_TIMEOUT).await {
             Err(error @ (ClientError::TimedOut { .. } | ClientError::Unreachable { .. })) => {
                 Err(error)
@@ -216,29 +195,16 @@ fn can_ask_another(method: &Method, error: &ClientError) -> bool {
     }
 }
 
-/// Percent-encodes one path segment (RFC 3986).
-pub fn segment(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            escaped.push(char::from(byte));
-        } else {
-            write!(escaped, "%{byte:02X}").expect("writing to a string cannot fail");
-        }
-    }
-    escaped
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Problem;
+    use crate::error::parse_problem;
 
     /// A publish that may have been stored must not be sent to a second node. A read may.
     #[test]
     fn only_requests_without_an_effect_are_sent_to_another_node() {
         let server = || "http://x".to_owned();
-        let refused = |status, body| ClientError::Refused(Box::new(Problem::parse(status, body)));
+        let refused = |status, body| ClientError::Refused(Box::new(parse_problem(status, body)));
         let unreachable = ClientError::Unreachable { server: server(), reason: String::new() };
         let lost = ClientError::Lost { server: server(), reason: String::new() };
         let stopping = refused(503, br#"{"retry":"same"}"#.as_slice());
@@ -252,11 +218,5 @@ mod tests {
             assert_eq!(can_ask_another(&Method::POST, &error), may_publish, "{error}");
             assert_eq!(can_ask_another(&Method::GET, &error), may_read, "{error}");
         }
-    }
-
-    #[test]
-    fn segments_cannot_leave_their_path() {
-        assert_eq!(segment("orders.eu"), "orders.eu");
-        assert_eq!(segment("../a?b c/ü"), "..%2Fa%3Fb%20c%2F%C3%BC");
     }
 }

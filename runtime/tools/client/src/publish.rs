@@ -1,10 +1,11 @@
 //! Publishes over a connection, and tells whether the events are stored, not stored, or perhaps stored.
 
-use serde::Deserialize;
-use tidings_types::offset::{EventPosition, Offset};
+use tidings_api::routes::Publish;
+use tidings_api::{JSON, NDJSON, Problem, PublishedInfo};
+use tidings_types::offset::EventPosition;
 
-use crate::connection::{Connection, JSON, NDJSON};
-use crate::error::{ClientError, Problem};
+use crate::connection::Connection;
+use crate::error::{ClientError, parse_problem};
 
 /// The outcome of a publish.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,18 +18,10 @@ pub enum PublishOutcome {
     Unknown { error: String },
 }
 
-#[derive(Deserialize)]
-struct Stored {
-    #[serde(default)]
-    partition: u32,
-    #[serde(alias = "first_offset")]
-    offset: u64,
-}
-
 impl Connection {
-    /// Posts one event, or a batch with one event per line, to the path of a topic's events.
-    pub async fn publish(&mut self, path: &str, is_batch: bool, body: String) -> PublishOutcome {
-        match self.post(path, if is_batch { NDJSON } else { JSON }, body).await {
+    /// Posts one event, or a batch with one event per line, to a topic.
+    pub async fn publish(&mut self, topic: &str, is_batch: bool, body: String) -> PublishOutcome {
+        match self.post(&Publish::path(topic), if is_batch { NDJSON } else { JSON }, body).await {
             Ok(response) => outcome(response.status, &response.body),
             Err(error @ ClientError::Unreachable { .. }) => {
                 PublishOutcome::Refused { error: error.to_string() }
@@ -41,17 +34,15 @@ impl Connection {
 /// Only explicit statements of the node count: after any other response the events may be stored.
 fn outcome(status: u16, body: &[u8]) -> PublishOutcome {
     if status == 201 {
-        return match serde_json::from_slice(body) {
-            Ok(Stored { partition, offset }) => {
-                let offset = Offset::new(offset);
-                PublishOutcome::Stored { first: EventPosition { partition, offset }.number() }
-            }
-            Err(error) => {
-                PublishOutcome::Unknown { error: format!("201 without an offset: {error}") }
-            }
+        let first = serde_json::from_slice(body).ok().and_then(|it: PublishedInfo| {
+            Some(EventPosition::new(it.result.partition, it.result.offset.or(it.first_offset)?))
+        });
+        return match first {
+            Some(first) => PublishOutcome::Stored { first: first.number() },
+            None => PublishOutcome::Unknown { error: "201 without an offset".to_owned() },
         };
     }
-    let Problem { code, retry, .. } = Problem::parse(status, body);
+    let Problem { code, retry, .. } = parse_problem(status, body);
     if code.is_empty() || retry.is_empty() {
         return PublishOutcome::Unknown { error: format!("{status} no code") };
     }

@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use tidings::Node;
+use tidings::api::routes::ReadEvents;
 use tidings::node::Running;
 use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
@@ -25,7 +26,6 @@ use tidings_config::config::Config;
 use tidings_config::load;
 use tidings_config::load::Loaded;
 use tidings_config::origin::Origin;
-use tidings_config::quantity::parse_duration;
 
 use crate::demo::report::{DemoCounts, DemoReport, Place};
 use crate::demo::story::Story;
@@ -145,8 +145,9 @@ fn welcome(output: &Output, config: &Config, running: &Running, duration: Durati
            users          publishes each to topic users; {rate} a second come by themselves\n  \
            notifications  sends a mail for each: {data}/outbox.jsonl\n  \
            analytics      counts them: {url}/analytics/signups\n  \
-           events         {url}/v1/topics/users/events     metrics  {url}/metrics\n\
+           events         {url}{}     metrics  {url}/metrics\n\
          ready in {} ms.",
+        ReadEvents::path("users"),
         duration.as_millis(),
     ));
     explain_path(output);

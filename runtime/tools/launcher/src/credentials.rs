@@ -2,8 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
+use tidings_api::routes::{
+    CreateCredential, RevokeCredential, RotateCredential, SetPermissions, ShowCredential,
+};
+use tidings_api::{NewCredential, RotateRequest};
 use tidings_client::{ClientError, NodeClient};
 use tidings_types::name::CredentialName;
 
@@ -30,17 +33,23 @@ pub async fn provide(
 ) -> Result<Replaced, LaunchError> {
     let (name, permissions, mut replaced) =
         (&service.name, &service.permissions, Replaced::default());
-    let issued = match client.create_credential(name, permissions).await {
+    let new = NewCredential::new(name, permissions);
+    let issued = match client.call(CreateCredential::request(&new)).await {
         Err(ClientError::Refused(problem)) if problem.status == 409 => {
-            replaced.permissions = client.credential(name).await?.permissions != *permissions;
+            replaced.permissions =
+                client.call(ShowCredential::request(name.as_str())).await?.permissions
+                    != *permissions;
             if replaced.permissions {
-                client.set_permissions(name, permissions).await?;
+                client
+                    .call(SetPermissions::request(name.as_str(), &permissions.clone().into()))
+                    .await?;
             }
             replaced.secret = !file.exists();
             if !replaced.secret {
                 return Ok(replaced);
             }
-            client.rotate_credential(name, Duration::ZERO).await?
+            let terms = RotateRequest { keep_old_ms: 0 };
+            client.call(RotateCredential::request(name.as_str(), &terms)).await?
         }
         issued => issued?,
     };
@@ -54,7 +63,7 @@ pub(crate) async fn withdraw(
     name: &CredentialName,
     file: &Path,
 ) -> Result<(), LaunchError> {
-    match client.revoke_credential(name).await {
+    match client.call(RevokeCredential::request(name.as_str())).await {
         Err(ClientError::Refused(problem)) if problem.status == 404 => {}
         revoked => drop(revoked?),
     }

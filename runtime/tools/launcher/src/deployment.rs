@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{fs, slice};
 
-use serde::de::IgnoredAny;
-use serde_json::json;
-use tidings_client::JSON;
+use tidings_api::NewTopic;
+use tidings_api::routes::CreateTopic;
 use tidings_config::load::{Options, load, load_from};
 use tidings_types::credential::TopicPattern;
 use tidings_types::limits::DRAIN_TIMEOUT;
@@ -165,8 +164,7 @@ impl Deployment<'_> {
         }
         let client = self.cluster.client()?;
         for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
-            let body = json!({ "name": name }).to_string();
-            client.post::<IgnoredAny>("/v1/topics", JSON, body).await?;
+            client.call(CreateTopic::request(&NewTopic { name: name.to_string() })).await?;
         }
         Ok(())
     }

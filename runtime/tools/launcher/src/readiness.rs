@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-use tidings_api::{CheckInfo, StatusInfo};
+use serde::Serialize;
+use tidings_api::routes::{Readyz, ShowStatus};
+use tidings_api::{CheckInfo, ReadinessInfo, ReadyQuery, StatusInfo};
 use tidings_client::{Connection, NodeClient};
 use tokio::time::timeout;
 
@@ -204,21 +205,17 @@ pub async fn wait_until_voting(cluster: &Cluster) -> Result<(), LaunchError> {
 async fn status(node: &ClusterNode) -> Result<StatusInfo, LaunchError> {
     let mut config = node.config()?;
     config.client.timeout = STATUS_TIMEOUT;
-    Ok(NodeClient::new(&config).get("/v1/status").await?)
+    Ok(NodeClient::new(&config).call(ShowStatus::request()).await?)
 }
 
 /// The first check that fails for the instance at this HTTP port. `None` means that it is ready.
 pub async fn failed_check(port: u16) -> Option<CheckInfo> {
-    #[derive(Deserialize)]
-    struct Readiness {
-        checks: Vec<CheckInfo>,
-    }
-
+    let verbose = Readyz::request(&ReadyQuery { verbose: Some(String::new()) });
     let mut connection = Connection::local(port);
-    let detail = match timeout(STATUS_TIMEOUT, connection.get("/readyz?verbose")).await {
+    let detail = match timeout(STATUS_TIMEOUT, connection.get(&verbose.path)).await {
         Ok(Ok(response)) if response.status == 200 => return None,
         Ok(Ok(response)) => {
-            let checks = serde_json::from_slice(&response.body).map(|it: Readiness| it.checks);
+            let checks = serde_json::from_slice(&response.body).map(|it: ReadinessInfo| it.checks);
             if let Some(check) = checks.into_iter().flatten().find(|check| !check.ok) {
                 return Some(check);
             }

@@ -1,29 +1,17 @@
 //! Follows an event or a key through all services: `GET /v1/chain`.
 
-use axum::extract::State;
-use serde::Deserialize;
 use tidings_admin::ChainOf;
+use tidings_api::ChainInfo;
+use tidings_api::routes::ShowChain;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, ok};
+use crate::api::{Api, ApiResult, Call, ok};
 use crate::error_codes;
-use crate::params::{QueryParams, topic};
+use crate::params::topic;
 use crate::problem::Problem;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ChainQuery {
-    id: Option<String>,
-    key: Option<String>,
-    topic: Option<String>,
-    offset: Option<u64>,
-}
-
-pub(crate) async fn show(
-    State(api): State<Api>,
-    QueryParams(query): QueryParams<ChainQuery>,
-) -> ApiResult {
-    let of = match (query.id, query.key, query.topic, query.offset) {
+pub(crate) async fn show(api: Api, call: Call<ShowChain>) -> ApiResult<ChainInfo> {
+    let of = match (call.query.id, call.query.key, call.query.topic, call.query.offset) {
         (Some(id), None, None, None) => ChainOf::Id(id),
         (Some(id), None, Some(name), None) => {
             let name = topic(name)?;

@@ -2,71 +2,54 @@
 
 use std::num::NonZeroU32;
 
-use axum::extract::{Request, State};
-use serde::Deserialize;
-use serde_json::value::RawValue;
 use tidings_admin::{
     BulkAction, BulkCursor, BulkStep, DeadLetterFilter, DeadLetterPage, DeadLetterSelection,
 };
-use tidings_api::{DeadLetterInfo, DeadLetterList, DiscardInfo, RedriveInfo};
+use tidings_api::routes::{
+    Discard, EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, Redrive, ShowDeadLetter,
+};
+use tidings_api::{
+    DeadLetterConditions, DeadLetterInfo, DeadLetterList, DeadLetterQuery, DiscardInfo, EventRef,
+    HasBody, RedriveInfo, SelectionRequest,
+};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::api::{Api, ApiResult, ok};
-use crate::error_codes;
+use crate::api::{Api, ApiResult, Call, Incoming, ok};
+use crate::error_codes::{self, ErrorCode};
 use crate::limits::BODY_BYTES_MAX;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
-use crate::params::{PathParams, QueryParams, group, null_as_default, position, topic};
-use crate::payload::{payload, present};
+use crate::params::{field, group, position, topic};
+use crate::payload::payload;
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
-/// Query parameters that filter dead letters.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct DeadLetterQuery {
-    group: Option<String>,
-    topic: Option<TopicName>,
-    #[serde(rename = "type")]
-    kind: Option<String>,
-    reason: Option<String>,
-    error: Option<String>,
-    since: Option<TimeSpec>,
-    until: Option<TimeSpec>,
-    /// Continues after this dead letter: TOPIC@OFFSET.
-    after: Option<String>,
-    limit: Option<usize>,
+pub(crate) async fn list(api: Api, call: Call<ListDeadLetters>) -> ApiResult<DeadLetterList> {
+    let name = call.query.group.clone().map(group).transpose()?;
+    list_page(&api, name, call.query).await
 }
 
-/// `GET /v1/dead`: dead letters of all groups, or of one group.
-pub(crate) async fn list(
-    State(api): State<Api>,
-    QueryParams(query): QueryParams<DeadLetterQuery>,
-) -> ApiResult {
-    let name = query.group.clone().map(group).transpose()?;
-    list_page(&api, name, query).await
-}
-
-/// `GET /v1/groups/{group}/dead`.
 pub(crate) async fn list_of(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<DeadLetterQuery>,
-) -> ApiResult {
-    let name = group(name)?;
-    if query.group.is_some() {
+    api: Api,
+    call: Call<ListDeadLettersOfGroup>,
+) -> ApiResult<DeadLetterList> {
+    let name = group(call.path.group)?;
+    if call.query.group.is_some() {
         return Err(Problem::new(
             error_codes::BAD_QUERY,
             "`group` is not allowed here: the path names the group",
         ));
     }
-    list_page(&api, Some(name), query).await
+    list_page(&api, Some(name), call.query).await
 }
 
-async fn list_page(api: &Api, name: Option<GroupName>, query: DeadLetterQuery) -> ApiResult {
-    let DeadLetterQuery { topic, kind, reason, error: text, since, until, after, limit, .. } =
-        query;
+async fn list_page(
+    api: &Api,
+    name: Option<GroupName>,
+    query: DeadLetterQuery,
+) -> ApiResult<DeadLetterList> {
+    let DeadLetterQuery { topic, kind, reason, error, since, until, after, limit, .. } = query;
     let after = after.as_deref().map(parse_after).transpose()?;
     if after.is_some() && name.is_none() {
         return Err(Problem::new(
@@ -74,17 +57,23 @@ async fn list_page(api: &Api, name: Option<GroupName>, query: DeadLetterQuery) -
             "`after` needs a group, because each group has its own dead letters",
         ));
     }
-    let filter = DeadLetterFilter {
-        topic,
-        kind,
-        reason,
-        error: text,
-        since_ms: since.map(|since| since.past_ms(api.handle().wall_ms())),
-        until_ms: until.map(|until| until.past_ms(api.handle().wall_ms())),
-    };
+    let conditions = DeadLetterConditions { topic, kind, reason, error, since, until };
+    let now_ms = api.handle().wall_ms();
+    let filter = parse_filter(conditions, error_codes::BAD_QUERY, |time| time.past_ms(now_ms))?;
     let n_max = limit.unwrap_or(DEAD_LETTERS_MAX).clamp(1, DEAD_LETTERS_MAX);
     let list = bounded(api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?);
     ok(&DeadLetterList { next: list.next.filter(|_| name.is_some()), ..list })
+}
+
+fn parse_filter(
+    DeadLetterConditions { topic, kind, reason, error, since, until }: DeadLetterConditions,
+    code: &'static ErrorCode,
+    at_ms: impl Fn(TimeSpec) -> u64,
+) -> Result<DeadLetterFilter, Problem> {
+    let time = |name, text| field(code, name, text).map(|time: Option<_>| time.map(&at_ms));
+    let (since_ms, until_ms) = (time("since", since)?, time("until", until)?);
+    let topic = field(code, "topic", topic)?;
+    Ok(DeadLetterFilter { topic, kind, reason, error, since_ms, until_ms })
 }
 
 fn parse_after(text: &str) -> Result<(TopicName, EventPosition), Problem> {
@@ -111,107 +100,37 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
     DeadLetterList { dead_letters, more: n_more + n_cut, has_uncounted, next }
 }
 
-/// `GET /v1/groups/{group}/dead/{topic}/{offset}`.
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams((name, of, at)): PathParams<(String, String, String)>,
-) -> ApiResult {
-    let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
+pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<DeadLetterInfo> {
+    let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
+    let at = position(&call.path.offset)?;
     ok(&api.admin().dead_letter(&name, &of, at).await?)
 }
 
-/// The replacement payload for a dead letter.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Edit {
-    /// JSON `null` is a valid payload.
-    #[serde(default, deserialize_with = "present")]
-    data: Option<Box<RawValue>>,
-    data_base64: Option<String>,
-}
-
-impl Edit {
-    fn payload(&self) -> Result<Vec<u8>, Problem> {
-        Ok(payload(self.data.as_deref(), self.data_base64.as_deref())?.into_owned())
-    }
-}
-
-/// Replaces the payload of a dead letter.
-pub(crate) async fn edit(
-    State(api): State<Api>,
-    PathParams((name, of, at)): PathParams<(String, String, String)>,
-    request: Request,
-) -> ApiResult {
-    let (name, of, at) = (group(name)?, topic(of)?, position(&at)?);
-    let payload = api.read_json_up_to::<Edit>(request, BODY_BYTES_MAX).await?.payload()?;
+pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {
+    let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
+    let at = position(&call.path.offset)?;
+    let new = api.read_json_up_to(call.request, BODY_BYTES_MAX).await?;
+    let payload = payload(new.data.as_deref(), new.data_base64.as_deref())?;
     ok(&api.admin().edit_dead_letter(&name, &of, at, &payload).await?)
 }
 
-/// The position of an event.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct EventRef {
-    topic: TopicName,
-    #[serde(default, deserialize_with = "null_as_default")]
-    partition: u32,
-    offset: u64,
+pub(crate) fn event_positions(
+    events: &[EventRef],
+) -> Result<Vec<(TopicName, EventPosition)>, Problem> {
+    let topic = |event: &EventRef| field(error_codes::WRONG_SHAPE, "topic", &*event.topic);
+    events.iter().map(|event| Ok((topic(event)?, event.position()))).collect()
 }
 
-pub(crate) fn event_positions(events: Vec<EventRef>) -> Vec<(TopicName, EventPosition)> {
-    events
-        .into_iter()
-        .map(|event| (event.topic, EventPosition::new(event.partition, event.offset)))
-        .collect()
-}
-
-/// Selects dead letters by conditions.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DeadLetterConditions {
-    topic: Option<TopicName>,
-    #[serde(rename = "type")]
-    kind: Option<String>,
-    reason: Option<String>,
-    error: Option<String>,
-    since: Option<TimeSpec>,
-    until: Option<TimeSpec>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SelectionRequest {
-    #[serde(default, deserialize_with = "null_as_default")]
-    events: Vec<EventRef>,
-    #[serde(default, deserialize_with = "null_as_default")]
-    all: bool,
-    #[serde(rename = "where")]
-    conditions: Option<DeadLetterConditions>,
-    #[serde(default, deserialize_with = "null_as_default")]
-    dry_run: bool,
-    /// The `cursor` of the previous response.
-    cursor: Option<String>,
-    /// The most dead letters for this request.
-    limit: Option<NonZeroU32>,
-}
-
-/// Delivers dead letters to their group again.
-pub(crate) async fn redrive(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let (step, dry_run) = run_step(&api, BulkAction::Redrive, name, request).await?;
+pub(crate) async fn redrive(api: Api, call: Call<Redrive>) -> ApiResult<RedriveInfo> {
+    let (step, dry_run) =
+        run_step(&api, BulkAction::Redrive, call.path.group, call.request).await?;
     let cursor = step.next.as_ref().map(BulkCursor::to_string);
     ok(&RedriveInfo { redriven: step.n_done, dry_run, cursor })
 }
 
-/// Deletes dead letters permanently.
-pub(crate) async fn discard(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let (step, dry_run) = run_step(&api, BulkAction::Discard, name, request).await?;
+pub(crate) async fn discard(api: Api, call: Call<Discard>) -> ApiResult<DiscardInfo> {
+    let (step, dry_run) =
+        run_step(&api, BulkAction::Discard, call.path.group, call.request).await?;
     let cursor = step.next.as_ref().map(BulkCursor::to_string);
     ok(&DiscardInfo { discarded: step.n_done, dry_run, cursor })
 }
@@ -221,7 +140,7 @@ async fn run_step(
     api: &Api,
     action: BulkAction,
     name: String,
-    request: Request,
+    request: Incoming<impl HasBody<SelectionRequest>>,
 ) -> Result<(BulkStep, bool), Problem> {
     let name = group(name)?;
     let request: SelectionRequest = api.read_json(request).await?;
@@ -246,15 +165,10 @@ fn parse_selection(
     let SelectionRequest { events, all, conditions, dry_run, .. } = request;
     let selection = match (events.is_empty(), all, conditions) {
         (true, true, None) => DeadLetterSelection::All,
-        (false, false, None) => DeadLetterSelection::These(event_positions(events)),
-        (true, false, Some(conditions)) => DeadLetterSelection::Where(DeadLetterFilter {
-            topic: conditions.topic,
-            kind: conditions.kind,
-            reason: conditions.reason,
-            error: conditions.error,
-            since_ms: conditions.since.map(&at_ms),
-            until_ms: conditions.until.map(&at_ms),
-        }),
+        (false, false, None) => DeadLetterSelection::These(event_positions(&events)?),
+        (true, false, Some(conditions)) => {
+            DeadLetterSelection::Where(parse_filter(conditions, error_codes::WRONG_SHAPE, at_ms)?)
+        }
         _ => {
             return Err(wrong_shape(
                 r#"{"all": true}, {"events": [{"topic", "offset"}]} or {"where": {"topic", "type", "reason", "error", "since", "until"}}"#,
@@ -311,7 +225,10 @@ mod tests {
 
     #[test]
     fn an_edit_has_one_payload() {
-        let edit = |body: &str| serde_json::from_str::<Edit>(body).unwrap().payload();
+        let edit = |body: &str| {
+            let new: tidings_api::NewPayload = serde_json::from_str(body).unwrap();
+            payload(new.data.as_deref(), new.data_base64.as_deref()).map(Vec::from)
+        };
         assert_eq!(edit(r#"{"data":{"a": 1}}"#).unwrap(), br#"{"a": 1}"#);
         assert_eq!(edit(r#"{"data":null}"#).unwrap(), b"null");
         assert_eq!(edit(r#"{"data_base64":"AAE="}"#).unwrap(), [0, 1]);

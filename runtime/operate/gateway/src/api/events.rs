@@ -4,83 +4,45 @@
 //! in the page and in the header `tidings-next`, until a page is empty. A restore uses offsets again, so
 //! readers also keep the id of the cluster.
 
-use axum::extract::State;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::response::IntoResponse;
-use serde::{Deserialize, Serialize};
+use axum::http::{HeaderName, HeaderValue, header};
 use tidings_admin::EventFilter;
-use tidings_api::EventInfo;
+use tidings_api::routes::{ReadEvents, ShowEvent, ShowEventAt};
+use tidings_api::{DeliveryHistoryInfo, EventInfo, EventPage, PageQuery};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, ok};
+use crate::api::{Api, ApiResult, Call, ok, untyped};
 use crate::error_codes;
 use crate::limits::{PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX, READ_BYTES_AIM, READ_EVENTS_FIRST};
 use crate::page::Page;
-use crate::params::{PathParams, QueryParams, page_format, topic};
+use crate::params::{field, page_format, topic};
 use crate::problem::Problem;
 
 /// Response header with the offset of the next page.
 const NEXT: HeaderName = HeaderName::from_static("tidings-next");
 
-#[derive(Clone, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct PageQuery {
-    from: Option<u64>,
-    /// The cluster that has given out `from` or `before`.
-    cluster: Option<String>,
-    limit: Option<usize>,
-    // Any of these makes it a search, from the newest event back.
-    before: Option<u64>,
-    key: Option<String>,
-    #[serde(rename = "type")]
-    kind: Option<String>,
-    text: Option<String>,
-}
-
-impl PageQuery {
-    /// The filter of the search, if the request is a search.
-    fn filter(&self) -> Option<EventFilter> {
-        let Self { key, kind, text, .. } = self.clone();
-        let filter = EventFilter { key, kind, text };
-        (self.before.is_some() || filter != EventFilter::default()).then_some(filter)
-    }
-}
-
-/// `GET /v1/topics/{topic}/events`.
-pub(crate) async fn read(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<PageQuery>,
-    headers: HeaderMap,
-) -> ApiResult {
-    let name = topic(name)?;
+pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPage> {
+    let (name, query) = (topic(call.path.topic)?, call.query);
     let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
     // A search may begin beyond the end.
     if let Some(seen) = query.from.or_else(|| query.cluster.as_ref().and(query.before)) {
         api.admin().check_seen(&name, Offset::new(seen), query.cluster.clone()).await?;
     }
-    if let Some(filter) = query.filter() {
+    let PageQuery { key, kind, text, .. } = query.clone();
+    let filter = EventFilter { key, kind, text };
+    if query.before.is_some() || filter != EventFilter::default() {
         return search(&api, &name, &query, filter, events_max).await;
     }
     let from = match query.from {
         Some(from) => Offset::new(from),
         None => Offset::new(api.admin().topic(&name).await?.start),
     };
-    let format = page_format(&headers);
+    let format = page_format(call.request.http.headers());
     let page = fill(&api, &name, Page::new(format, &name, from, events_max)).await?;
     let next = HeaderValue::from(page.next().get());
     let content_type = HeaderValue::from_static(format.media_type());
     let headers = [(header::CONTENT_TYPE, content_type), (NEXT, next)];
-    Ok((StatusCode::OK, headers, page.finish(&api.handle().cluster_id())).into_response())
-}
-
-#[derive(Serialize)]
-struct Found<'a> {
-    topic: &'a str,
-    /// The newest first.
-    events: Vec<EventInfo>,
-    searched_to: u64,
+    untyped((headers, page.finish(&api.handle().cluster_id())))
 }
 
 async fn search(
@@ -89,7 +51,7 @@ async fn search(
     query: &PageQuery,
     filter: EventFilter,
     events_max: usize,
-) -> ApiResult {
+) -> ApiResult<EventPage> {
     if query.from.is_some() {
         let detail = "`from` reads forwards and cannot be combined with a search; use `before`";
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
@@ -97,8 +59,8 @@ async fn search(
     let before = query.before.map(Offset::new);
     let page = api.admin().search(name, before, &filter, events_max).await?;
     let events = page.events.iter().map(|(offset, event)| EventInfo::new(*offset, event));
-    let searched_to = page.searched_to.get();
-    ok(&Found { topic: name.as_str(), events: events.collect(), searched_to })
+    let (topic, searched_to) = (name.to_string(), Some(page.searched_to.get()));
+    ok(&EventPage { topic, events: events.collect(), searched_to, ..EventPage::default() })
 }
 
 /// Reads until the page is full or the topic ends. The number of events per read adapts to their
@@ -130,27 +92,9 @@ fn next_step(n_events: usize, n_bytes: usize) -> usize {
     (READ_BYTES_AIM / bytes_each).clamp(1, PAGE_EVENTS_MAX)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct HistoryQuery {
-    related: Option<bool>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct IdQuery {
-    topic: Option<TopicName>,
-    related: Option<bool>,
-}
-
-/// `GET /v1/events/{id}`.
-pub(crate) async fn history(
-    State(api): State<Api>,
-    PathParams(id): PathParams<String>,
-    QueryParams(query): QueryParams<IdQuery>,
-) -> ApiResult {
-    let (admin, with_related) = (api.admin(), query.related.unwrap_or(true));
-    let Some(name) = query.topic else {
+pub(crate) async fn history(api: Api, call: Call<ShowEvent>) -> ApiResult<DeliveryHistoryInfo> {
+    let (admin, id, with_related) = (api.admin(), call.path.id, call.query.related.unwrap_or(true));
+    let Some(name) = field(error_codes::BAD_QUERY, "topic", call.query.topic)? else {
         return ok(&admin.delivery_history(&id, with_related).await?);
     };
     ok(&admin
@@ -158,13 +102,13 @@ pub(crate) async fn history(
         .await?)
 }
 
-/// `GET /v1/topics/{topic}/events/{offset}`.
 pub(crate) async fn history_at(
-    State(api): State<Api>,
-    PathParams((name, offset)): PathParams<(String, u64)>,
-    QueryParams(query): QueryParams<HistoryQuery>,
-) -> ApiResult {
-    let (name, with_related) = (topic(name)?, query.related.unwrap_or(true));
+    api: Api,
+    call: Call<ShowEventAt>,
+) -> ApiResult<DeliveryHistoryInfo> {
+    let bad = |_| Problem::new(error_codes::BAD_PATH, "the offset is not a non-negative integer");
+    let offset = call.path.offset.parse().map_err(bad)?;
+    let (name, with_related) = (topic(call.path.topic)?, call.query.related.unwrap_or(true));
     ok(&api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?)
 }
 

@@ -1,47 +1,35 @@
 //! `/v1/groups`: list, show, pause, resume and seek groups, and retry or give up their events.
 
-use axum::extract::{Request, State};
-use serde::{Deserialize, Serialize};
 use tidings_admin::{GroupRemoval, RetrySelection, SeekTo};
-use tidings_api::{RetryInfo, RetryingEventInfo};
-use tidings_types::name::TopicName;
+use tidings_api::routes::{
+    AddDeadLetter, ChangeGroup, ForgetType, ListGroups, ListRetrying, PauseGroup, RemoveGroup,
+    ResumeGroup, Retry, Seek, ShowGroup, Unsubscribe,
+};
+use tidings_api::{
+    DeadLetterInfo, DeadLetterRequest, ForgetInfo, ForgetRequest, GroupInfo, RemoveGroupQuery,
+    RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest, SubscriptionInfo,
+};
 use tidings_types::offset::{EventPosition, Offset};
 
-use crate::api::dead_letters::{EventRef, event_positions, wrong_shape};
+use crate::api::dead_letters::{event_positions, wrong_shape};
 use crate::api::topics::parse_bytes;
-use crate::api::{Api, ApiResult, ok};
+use crate::api::{Api, ApiResult, Call, ok};
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
-use crate::params::{DryRun, PathParams, QueryParams, group, null_as_default, topic};
+use crate::params::{field, group, topic};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
-pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn list(api: Api, _: Call<ListGroups>) -> ApiResult<Vec<GroupInfo>> {
     ok(&api.admin().groups().await?)
 }
 
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-) -> ApiResult {
-    ok(&api.admin().group(&group(name)?).await?)
+pub(crate) async fn show(api: Api, call: Call<ShowGroup>) -> ApiResult<GroupInfo> {
+    ok(&api.admin().group(&group(call.path.group)?).await?)
 }
 
-/// Limits that are missing stay as they are.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Limits {
-    state_bytes: Option<String>,
-    dead_letter_bytes: Option<String>,
-}
-
-/// Changes the limits of a group.
-pub(crate) async fn change(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let (name, limits): (_, Limits) = (group(name)?, api.read_json(request).await?);
+pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<GroupInfo> {
+    let (name, limits) = (group(call.path.group)?, api.read_json(call.request).await?);
     let parse = |field, text: Option<String>| text.map(|it| parse_bytes(field, &it)).transpose();
     let dead_letter_bytes = parse("dead_letter_bytes", limits.dead_letter_bytes)?;
     if let Some(n_bytes) = parse("state_bytes", limits.state_bytes)? {
@@ -53,102 +41,40 @@ pub(crate) async fn change(
     ok(&api.admin().group(&name).await?)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RemoveQuery {
-    #[serde(default)]
-    delete_state: bool,
-    #[serde(default)]
-    dry_run: bool,
+pub(crate) async fn remove(api: Api, call: Call<RemoveGroup>) -> ApiResult<GroupInfo> {
+    let RemoveGroupQuery { delete_state, dry_run } = call.query;
+    let name = group(call.path.group)?;
+    ok(&api.admin().remove_group(&name, GroupRemoval { delete_state, dry_run }).await?)
 }
 
-/// Removes a group that no node runs.
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(RemoveQuery { delete_state, dry_run }): QueryParams<RemoveQuery>,
-) -> ApiResult {
-    ok(&api.admin().remove_group(&group(name)?, GroupRemoval { delete_state, dry_run }).await?)
+pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
+    let (group, topic) = (group(call.path.group)?, topic(call.path.topic)?);
+    ok(&api.admin().unsubscribe(&group, &topic, call.query.dry_run).await?)
 }
 
-/// Makes a group without members stop reading a topic.
-pub(crate) async fn unsubscribe(
-    State(api): State<Api>,
-    PathParams((name, topic_name)): PathParams<(String, String)>,
-    QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
-) -> ApiResult {
-    ok(&api.admin().unsubscribe(&group(name)?, &topic(topic_name)?, dry_run).await?)
-}
-
-/// Stops delivery to a group until it is resumed.
-pub(crate) async fn pause(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    api.read_empty(request).await?;
+pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
+    let name = group(call.path.group)?;
+    api.read_json(call.request).await?;
     ok(&api.admin().pause(&name).await?)
 }
 
-/// Resumes a paused group.
-pub(crate) async fn resume(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    api.read_empty(request).await?;
+pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
+    let name = group(call.path.group)?;
+    api.read_json(call.request).await?;
     ok(&api.admin().resume(&name).await?)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Forget {
-    #[serde(rename = "type")]
-    kind: String,
-    #[serde(default, deserialize_with = "null_as_default")]
-    dry_run: bool,
-}
-
-/// Makes a group forget an event type that no running node handles.
-pub(crate) async fn forget(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let Forget { kind, dry_run } = api.read_json(request).await?;
+pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<ForgetInfo> {
+    let name = group(call.path.group)?;
+    let ForgetRequest { kind, dry_run } = api.read_json(call.request).await?;
     ok(&api.admin().forget_type(&name, &kind, dry_run).await?)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Seek {
-    topic: TopicName,
-    to: SeekPosition,
-    #[serde(default, deserialize_with = "null_as_default")]
-    keep_state: bool,
-    #[serde(default, deserialize_with = "null_as_default")]
-    dry_run: bool,
-}
-
-/// An offset, `start`, `end`, or a time.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum SeekPosition {
-    Offset(u64),
-    Word(String),
-}
-
-/// Moves a group's position on a topic.
-pub(crate) async fn seek(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let Seek { topic, to: position, keep_state, dry_run } = api.read_json(request).await?;
+pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
+    let name = group(call.path.group)?;
+    let SeekRequest { topic, to: position, keep_state, dry_run } =
+        api.read_json(call.request).await?;
+    let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let to = seek_target(position, api.handle().wall_ms())?;
     ok(&match keep_state {
         true => api.admin().seek_keeping_state(&name, &topic, to, dry_run).await?,
@@ -171,61 +97,24 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct DeadLetterRequest {
-    topic: TopicName,
-    #[serde(default, deserialize_with = "null_as_default")]
-    partition: u32,
-    offset: u64,
-    reason: String,
-}
-
-/// Makes an event a dead letter now.
-pub(crate) async fn dead_letter(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let DeadLetterRequest { topic, partition, offset, reason } = api.read_json(request).await?;
+pub(crate) async fn dead_letter(api: Api, call: Call<AddDeadLetter>) -> ApiResult<DeadLetterInfo> {
+    let name = group(call.path.group)?;
+    let DeadLetterRequest { topic, partition, offset, reason } =
+        api.read_json(call.request).await?;
+    let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let position = EventPosition::new(partition, offset);
     ok(&api.admin().add_dead_letter(&name, &topic, position, &reason).await?)
 }
 
-#[derive(Serialize)]
-struct RetryingList {
-    events: Vec<RetryingEventInfo>,
-    more: usize,
-}
-
-/// Lists the events of a group that failed and have another attempt scheduled, or are paused.
-pub(crate) async fn retrying(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-) -> ApiResult {
-    let (events, n_all) = api.admin().retrying(&group(name)?, DEAD_LETTERS_MAX).await?;
+pub(crate) async fn retrying(api: Api, call: Call<ListRetrying>) -> ApiResult<RetryingList> {
+    let (events, n_all) = api.admin().retrying(&group(call.path.group)?, DEAD_LETTERS_MAX).await?;
     let more = n_all - events.len();
     ok(&RetryingList { events, more })
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RetryRequest {
-    #[serde(default, deserialize_with = "null_as_default")]
-    events: Vec<EventRef>,
-    #[serde(default, deserialize_with = "null_as_default")]
-    all: bool,
-}
-
-/// Retries failed events now.
-pub(crate) async fn retry(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let events = retry_selection(api.read_json(request).await?)?;
+pub(crate) async fn retry(api: Api, call: Call<Retry>) -> ApiResult<RetryInfo> {
+    let name = group(call.path.group)?;
+    let events = retry_selection(api.read_json(call.request).await?)?;
     let retried = api.admin().retry_now(&name, events).await?;
     ok(&RetryInfo { retried })
 }
@@ -233,7 +122,7 @@ pub(crate) async fn retry(
 fn retry_selection(RetryRequest { events, all }: RetryRequest) -> Result<RetrySelection, Problem> {
     match (events.is_empty(), all) {
         (true, true) => Ok(RetrySelection::All),
-        (false, false) => Ok(RetrySelection::These(event_positions(events))),
+        (false, false) => Ok(RetrySelection::These(event_positions(&events)?)),
         _ => Err(wrong_shape(r#"{"all": true} or {"events": [{"topic", "offset"}]}"#)),
     }
 }

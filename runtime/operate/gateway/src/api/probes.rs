@@ -1,59 +1,42 @@
 //! Monitoring: `/livez`, `/readyz`, `/metrics`, `/v1/status` and `/v1/problems`.
 
-use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
-use tidings_api::CheckInfo;
+use tidings_api::routes::{ExplainCode, Metrics, Readyz, ShowStatus};
+use tidings_api::{CheckInfo, Endpoint, ErrorCodeInfo, ReadinessInfo, ReadyQuery, StatusInfo};
 use tidings_node::handle::NodeHandle;
 
-use crate::api::{Api, ApiResult, json, ok};
+use crate::api::{Api, ApiResult, Call, json, ok, untyped};
 use crate::error_codes;
 use crate::limits::SCRAPE_TIMEOUT;
-use crate::params::{PathParams, QueryParams};
 use crate::problem::Problem;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Fails if only a new process can help. Also `/startupz`: the node answers only after it has read its log.
-pub(crate) async fn live(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn live(api: Api, _: Call<impl Endpoint>) -> ApiResult {
     liveness(api.handle())
 }
 
 pub(crate) fn liveness(process: &NodeHandle) -> ApiResult {
     match process.not_live() {
         Some(reason) => Err(Problem::new(error_codes::NOT_LIVE, reason)),
-        None => Ok("live\n".into_response()),
+        None => untyped("live\n"),
     }
 }
 
-#[derive(Serialize)]
-struct Ready {
-    ready: bool,
-    checks: Vec<CheckInfo>,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct ReadyQuery {
-    verbose: Option<String>,
-}
-
-/// Whether the node accepts work; `?verbose` lists every check.
-pub(crate) async fn ready(
-    State(api): State<Api>,
-    QueryParams(how): QueryParams<ReadyQuery>,
-) -> ApiResult {
-    readiness(api.admin().checks(), &how)
+pub(crate) async fn ready(api: Api, call: Call<Readyz>) -> ApiResult {
+    readiness(api.admin().checks(), &call.query)
 }
 
 pub(crate) fn readiness(checks: Vec<CheckInfo>, how: &ReadyQuery) -> ApiResult {
     let ready = checks.iter().all(|check| check.ok);
     if how.verbose.is_some() {
         let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        return Ok(json(status, &Ready { ready, checks }));
+        return untyped(json(status, &ReadinessInfo { ready, checks })?);
     }
     if ready {
-        return Ok("ready\n".into_response());
+        return untyped("ready\n");
     }
     Err(Problem::new(error_codes::NOT_READY, failing(&checks)))
 }
@@ -64,25 +47,25 @@ fn failing(checks: &[CheckInfo]) -> String {
     words.collect::<Vec<_>>().join("; ")
 }
 
-pub(crate) async fn metrics(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn metrics(api: Api, _: Call<Metrics>) -> ApiResult {
     api.admin().refresh_gauges(SCRAPE_TIMEOUT).await;
-    Ok(metrics_response(api.admin().metrics()))
+    untyped(metrics_response(api.admin().metrics()))
 }
 
 pub(crate) fn metrics_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, HeaderValue::from_static(OPEN_METRICS))], text).into_response()
 }
 
-pub(crate) async fn status(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn status(api: Api, _: Call<ShowStatus>) -> ApiResult<StatusInfo> {
     ok(&api.admin().status().await?)
 }
 
-/// Explains an error code.
-pub(crate) async fn problem(PathParams(code): PathParams<String>) -> ApiResult {
-    match error_codes::find(&code) {
-        Some(row) => ok(row),
-        None => Err(Problem::new(error_codes::NOT_FOUND, "there is no such code")),
-    }
+pub(crate) async fn problem(_: Api, call: Call<ExplainCode>) -> ApiResult<ErrorCodeInfo> {
+    let missing = || Problem::new(error_codes::NOT_FOUND, "there is no such code");
+    let row = error_codes::find(&call.path.code).ok_or_else(missing)?;
+    let [code, title, retry, help] =
+        [row.code, row.title, row.retry.as_str(), row.help].map(str::to_owned);
+    ok(&ErrorCodeInfo { code, status: row.status, title, retry, help })
 }
 
 #[cfg(test)]

@@ -8,12 +8,10 @@
 
 use std::time::Duration;
 
-use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use serde::Serialize;
 use tidings_admin::error::FindError;
-use tidings_api::is_zero;
-use tidings_api::time_text;
+use tidings_api::routes::Publish;
+use tidings_api::{EventResult, PublishedInfo, time_text};
 use tidings_core::error::PublishError;
 use tidings_core::stored::StoredEvent;
 use tidings_node::handle::publish::RawPublisher;
@@ -25,7 +23,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 use tokio::time::timeout;
 
-use crate::api::{Api, ApiResult, json};
+use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
 use crate::error_codes;
 use crate::event_check::{check_events, warnings};
@@ -33,72 +31,27 @@ use crate::event_request::{
     EventRequest, inherit_trace_context, read_cloud_events, read_lines, read_one,
 };
 use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
-use crate::params::{PathParams, PublishFormat, publish_content, topic};
+use crate::params::{PublishFormat, publish_content, topic};
 use crate::problem::Problem;
 
 /// The publisher has its own deadline; this timeout only guards against a defect in the publisher.
 const ANSWER_TIMEOUT: Duration = PUBLISH_TIMEOUT.saturating_add(Duration::from_secs(2));
 
-#[derive(Serialize)]
-struct PublishedOne<'a> {
-    id: &'a str,
-    topic: &'a str,
-    #[serde(flatten)]
-    result: EventResult,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
+fn stored_result(StoredEvent { position, is_duplicate }: StoredEvent) -> EventResult {
+    let EventPosition { partition, offset } = position;
+    EventResult { partition, offset: Some(offset.get()), deliver_at: None, is_duplicate }
 }
 
-#[derive(Default, Serialize)]
-struct PublishedAll<'a> {
-    topic: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    partition: u32,
-    /// `None` if the events are published later.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    first_offset: Option<u64>,
-    count: usize,
-    /// Only with duplicates. Otherwise the offsets follow from the first offset.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    events: Vec<EventResult>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
+fn scheduled_result(time_ms: u64, is_duplicate: bool) -> EventResult {
+    EventResult { deliver_at: Some(time_text(time_ms)), is_duplicate, ..EventResult::default() }
 }
 
-/// An event has either an offset or a time.
-#[derive(Default, Serialize)]
-struct EventResult {
-    #[serde(skip_serializing_if = "is_zero")]
-    partition: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    offset: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deliver_at: Option<String>,
-    #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
-    is_duplicate: bool,
-}
-
-impl EventResult {
-    fn stored(StoredEvent { position, is_duplicate }: StoredEvent) -> Self {
-        let EventPosition { partition, offset } = position;
-        Self { partition, offset: Some(offset.get()), deliver_at: None, is_duplicate }
-    }
-
-    fn scheduled(time_ms: u64, is_duplicate: bool) -> Self {
-        Self { deliver_at: Some(time_text(time_ms)), is_duplicate, ..Self::default() }
-    }
-}
-
-pub(crate) async fn publish(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = topic(name)?;
-    let format = publish_content(request.headers())?;
+pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<PublishedInfo> {
+    let name = topic(call.path.topic)?;
+    let format = publish_content(call.request.http.headers())?;
     let id = find_topic(&api, &name).await?;
     api.publisher().add_publisher(id, "http");
-    let (head, body) = request.into_parts();
+    let (head, body) = call.request.http.into_parts();
     let caller = Caller::of(&head.extensions);
     let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
     let parser = || {
@@ -116,14 +69,14 @@ pub(crate) async fn publish(
     match format {
         PublishFormat::One | PublishFormat::CloudEvent => {
             let event = events.pop().expect("only a batch can be empty");
-            publish_one((&api, &caller), &name, id, event).await
+            publish_one((&api, &caller), name, id, event).await
         }
         // CloudEvents allows an empty batch.
         _ if events.is_empty() => {
-            let nothing = PublishedAll { topic: name.as_str(), ..PublishedAll::default() };
-            Ok(json(StatusCode::CREATED, &nothing))
+            let (topic, count) = (name.into(), Some(0));
+            json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() })
         }
-        _ => publish_all((&api, &caller), &name, id, events).await,
+        _ => publish_all((&api, &caller), name, id, events).await,
     }
 }
 
@@ -144,10 +97,10 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
 
 async fn publish_one(
     (api, caller): (&Api, &Caller),
-    name: &TopicName,
+    name: TopicName,
     topic: TopicId,
     request: EventRequest<'_>,
-) -> ApiResult {
+) -> ApiResult<PublishedInfo> {
     let publisher = api.publisher();
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
     let mut id = [0; ID_BYTES];
@@ -166,18 +119,18 @@ async fn publish_one(
         let receipt = receipt.map_err(|_| PublishError::Busy)??;
         let stored =
             timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
-        EventResult::stored(stored)
+        stored_result(stored)
     };
-    let (topic, warnings) = (name.as_str(), warnings(&checked));
-    Ok(json(StatusCode::CREATED, &PublishedOne { id: event.id, topic, result, warnings }))
+    let (id, topic, warnings) = (Some(event.id.to_owned()), name.into(), warnings(&checked));
+    json(StatusCode::CREATED, &PublishedInfo { id, topic, result, warnings, ..Default::default() })
 }
 
 async fn publish_all(
     (api, caller): (&Api, &Caller),
-    name: &TopicName,
+    name: TopicName,
     topic: TopicId,
     request: Vec<EventRequest<'_>>,
-) -> ApiResult {
+) -> ApiResult<PublishedInfo> {
     let publisher = api.publisher();
     let mut buffers = vec![[0; ID_BYTES]; request.len()];
     let now_ms = now_ms(api, &request).await?;
@@ -196,17 +149,18 @@ async fn publish_all(
     } else {
         let answer = timeout(ANSWER_TIMEOUT, publisher.publish_all(topic, &events, &checks)).await;
         let stored = answer.map_err(|_| PublishError::Unknown)??;
-        stored.into_iter().map(EventResult::stored).collect()
+        stored.into_iter().map(stored_result).collect()
     };
     let (partition, first_offset) =
         results.first().map_or((0, None), |it| (it.partition, it.offset));
     if results.iter().all(|result| !result.is_duplicate) {
         results.clear();
     }
-    let (topic, count, warnings) = (name.as_str(), events.len(), warnings(&checked));
+    let (topic, count, warnings) = (name.into(), Some(events.len() as u64), warnings(&checked));
+    let result = EventResult { partition, ..EventResult::default() };
     let published =
-        PublishedAll { topic, partition, first_offset, count, events: results, warnings };
-    Ok(json(StatusCode::CREATED, &published))
+        PublishedInfo { id: None, topic, result, first_offset, count, events: results, warnings };
+    json(StatusCode::CREATED, &published)
 }
 
 /// The time from which delays count.
@@ -238,8 +192,8 @@ async fn schedule(
     let answer = timeout(ANSWER_TIMEOUT, publisher.schedule(topic, events, checks)).await;
     let mut duplicates = answer.unwrap_or(Err(PublishError::Unknown))?.into_iter().peekable();
     let result = |(idx, event): (u32, &NewEvent<'_>)| match duplicates.next_if(|it| it.idx == idx) {
-        Some(duplicate) => EventResult::scheduled(duplicate.original, true),
-        None => EventResult::scheduled(event.time_ms, false),
+        Some(duplicate) => scheduled_result(duplicate.original, true),
+        None => scheduled_result(event.time_ms, false),
     };
     Ok((0..).zip(events).map(result).collect())
 }

@@ -1,63 +1,46 @@
 //! The event types of topics, their schemas, and the AsyncAPI document.
 
-use axum::extract::{Request, State};
-use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_admin::error::FindError;
+use tidings_api::routes::{
+    DescribeEvents, ListSchemas, RegisterSchema, RemoveSchemas, ShowSchemas,
+};
+use tidings_api::{
+    JsonSchema, RegistrationInfo, RemoveSchemasQuery, RemovedSchemasInfo, TopicTypesInfo,
+};
 use tidings_schema::Schema;
 use tidings_types::event::is_word;
 use tidings_types::limits::SCHEMA_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
-use crate::api::{Api, ApiResult, ok};
+use crate::api::{Api, ApiResult, Call, json, ok};
 use crate::caller::{Action, Caller};
 use crate::error_codes;
 use crate::event_request::json_problem;
-use crate::params::{PathParams, QueryParams, topic};
+use crate::params::{field, topic};
 use crate::problem::Problem;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Registration {
-    /// The schema describes the events that this group can decode. Otherwise it is a publisher's schema.
-    group: Option<GroupName>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Removal {
-    owner: Option<String>,
-    #[serde(default)]
-    keep_newest: bool,
-}
-
-pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn list(api: Api, _: Call<ListSchemas>) -> ApiResult<Vec<TopicTypesInfo>> {
     ok(&api.admin().topic_types(None).await?)
 }
 
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-) -> ApiResult {
-    let name = topic(name)?;
+pub(crate) async fn show(api: Api, call: Call<ShowSchemas>) -> ApiResult<TopicTypesInfo> {
+    let name = topic(call.path.topic)?;
     let missing = || FindError::NotFound { what: format!("topic {name}") };
     ok(&api.admin().topic_types(Some(&name)).await?.pop().ok_or_else(missing)?)
 }
 
-pub(crate) async fn asyncapi(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Value> {
     ok(&api.admin().asyncapi().await?)
 }
 
 /// The response has nothing of other owners, because credentials may use this route.
-pub(crate) async fn register(
-    State(api): State<Api>,
-    PathParams(path): PathParams<(String, String)>,
-    QueryParams(Registration { group }): QueryParams<Registration>,
-    request: Request,
-) -> ApiResult {
-    let ((topic, event_type), caller) = (topic_and_type(path)?, Caller::of(request.extensions()));
+pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<RegistrationInfo> {
+    let group: Option<GroupName> = field(error_codes::BAD_QUERY, "group", call.query.group)?;
+    let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
+    let caller = call.request.caller();
     let (owner, action) = match (group, &caller) {
         (Some(group), _) => {
             (SchemaOwner::of_group(&group), Action::Consume(group, vec![topic.clone()]))
@@ -70,9 +53,13 @@ pub(crate) async fn register(
         }
     };
     caller.check(api.handle(), action).await?;
-    let (sent, _memory) = api.hold_json::<Box<RawValue>>(request, 8 * SCHEMA_BYTES_MAX).await?;
+    let (JsonSchema(sent), _memory) = api.hold_json(call.request, 8 * SCHEMA_BYTES_MAX).await?;
     let json = caller.in_turn(api.handle(), || checked_text(&sent)).await?;
-    let response = serde_json::json!({ "topic": topic, "type": event_type, "owner": owner.name() });
+    let response = RegistrationInfo {
+        owner: owner.name().to_owned(),
+        topic: topic.to_string(),
+        kind: event_type.clone(),
+    };
     api.admin()
         .register_schema(
             topic,
@@ -83,12 +70,9 @@ pub(crate) async fn register(
     ok(&response)
 }
 
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    PathParams(path): PathParams<(String, String)>,
-    QueryParams(Removal { owner, keep_newest }): QueryParams<Removal>,
-) -> ApiResult {
-    let (topic, event_type) = topic_and_type(path)?;
+pub(crate) async fn remove(api: Api, call: Call<RemoveSchemas>) -> ApiResult<RemovedSchemasInfo> {
+    let RemoveSchemasQuery { owner, keep_newest } = call.query;
+    let (topic, event_type) = topic_and_type(call.path.topic, call.path.r#type)?;
     ok(&api.admin().remove_schemas((&topic, event_type), owner, keep_newest).await?)
 }
 
@@ -100,7 +84,7 @@ fn checked_text(sent: &RawValue) -> Result<String, Problem> {
     Ok(json)
 }
 
-fn topic_and_type((name, event_type): (String, String)) -> Result<(TopicName, String), Problem> {
+fn topic_and_type(name: String, event_type: String) -> Result<(TopicName, String), Problem> {
     if !is_word(&event_type) {
         let detail = "a type has 1 to 255 visible ASCII characters, such as user.signed_up.v1";
         return Err(Problem::new(error_codes::BAD_PATH, detail));

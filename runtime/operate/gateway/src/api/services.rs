@@ -1,30 +1,23 @@
 //! `/v1/services`: the supervision trees of services.
 
-use axum::extract::{Request, State};
+use tidings_api::routes::{ListServices, RestartService, ShowService};
+use tidings_api::{RestartInfo, ServiceInfo};
 
-use crate::api::{Api, ApiResult, ok};
-use crate::params::{PathParams, group};
+use crate::api::{Api, ApiResult, Call, ok};
+use crate::params::group;
 
-pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn list(api: Api, _: Call<ListServices>) -> ApiResult<Vec<ServiceInfo>> {
     ok(&api.admin().services())
 }
 
 /// The service that runs for a group, on this node or else on another node.
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-) -> ApiResult {
-    let name = group(name)?;
+pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<ServiceInfo> {
+    let name = group(call.path.group)?;
     ok(&api.admin().find_service(&name).await?)
 }
 
-/// Restarts a service on all nodes that run it.
-pub(crate) async fn restart(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    api.read_empty(request).await?;
+pub(crate) async fn restart(api: Api, call: Call<RestartService>) -> ApiResult<RestartInfo> {
+    let name = group(call.path.group)?;
+    api.read_json(call.request).await?;
     ok(&api.admin().restart_service(&name).await?)
 }

@@ -2,45 +2,33 @@
 //!
 //! A key is a query parameter, because clients and proxies take `.` and `..` out of a path, even if they are escaped.
 
-use axum::extract::{Request, State};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use serde::Deserialize;
-use serde_json::value::RawValue;
 use tidings_admin::StateQuery;
-use tidings_api::{KeyStatePage, TimerPage};
+use tidings_api::routes::{ListStates, ListTimers, RemoveState, ResetState, SetState, ShowState};
+use tidings_api::{
+    KeyPageQuery, KeyStateInfo, KeyStatePage, NewState, ReadStateQuery, ResetInfo, ResetRequest,
+    StateEditInfo, TimerPage,
+};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, ok};
+use crate::api::{Api, ApiResult, Call, ok};
 use crate::error_codes;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
-use crate::params::{PathParams, QueryParams, group, null_as_default};
+use crate::params::group;
 use crate::problem::Problem;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ReadQuery {
-    key: String,
-    after: Option<String>,
-    /// The cluster that has given out `after`.
-    cluster: Option<String>,
-}
-
-/// Shows the state and the timers of a key.
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(ReadQuery { key, after, cluster }): QueryParams<ReadQuery>,
-) -> ApiResult {
+pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateInfo> {
+    let ReadStateQuery { key, after, cluster } = call.query;
     let after = after.as_deref().map(event).transpose()?;
     if let Some((topic, offset)) = &after
         && cluster.is_some()
     {
         api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
     }
-    ok(&api.admin().key_state(&group(name)?, &key, after).await?)
+    ok(&api.admin().key_state(&group(call.path.group)?, &key, after).await?)
 }
 
 fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
@@ -50,101 +38,45 @@ fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
     parsed.ok_or_else(|| bad_query("`after` must be TOPIC@OFFSET"))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct KeyQuery {
-    key: String,
+pub(crate) async fn set(api: Api, call: Call<SetState>) -> ApiResult<StateEditInfo> {
+    let name = group(call.path.group)?;
+    let NewState { state, version } = api.read_json(call.request).await?;
+    ok(&api.admin().set_state(&name, &call.query.key, (state.get(), version)).await?)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewState {
-    state: Box<RawValue>,
-    version: Option<u32>,
+pub(crate) async fn remove(api: Api, call: Call<RemoveState>) -> ApiResult<StateEditInfo> {
+    ok(&api.admin().remove_state(&group(call.path.group)?, &call.query.key).await?)
 }
 
-/// Replaces the state of a key.
-pub(crate) async fn set(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(KeyQuery { key }): QueryParams<KeyQuery>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let NewState { state, version } = api.read_json(request).await?;
-    ok(&api.admin().set_state(&name, &key, (state.get(), version)).await?)
-}
-
-/// Removes the state and the timers of a key.
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(KeyQuery { key }): QueryParams<KeyQuery>,
-) -> ApiResult {
-    ok(&api.admin().remove_state(&group(name)?, &key).await?)
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct ListQuery {
-    #[serde(default)]
-    prefix: String,
-    #[serde(default)]
-    cursor: String,
-    limit: Option<usize>,
-}
-
-impl ListQuery {
-    fn checked(self) -> Result<StateQuery, Problem> {
-        let limit = self.limit.unwrap_or(PAGE_KEYS_DEFAULT);
-        if !(1..=PAGE_KEYS_MAX).contains(&limit) {
-            return Err(bad_query(format!("`limit` is {limit}; choose 1 to {PAGE_KEYS_MAX}")));
-        }
-        let cursor = URL_SAFE_NO_PAD.decode(self.cursor);
-        let cursor = cursor.map_err(|_| bad_query("`cursor` is not the cursor of a response"))?;
-        Ok(StateQuery { prefix: self.prefix.into(), cursor: cursor.into(), limit })
+fn checked(query: KeyPageQuery) -> Result<StateQuery, Problem> {
+    let limit = query.limit.unwrap_or(PAGE_KEYS_DEFAULT);
+    if !(1..=PAGE_KEYS_MAX).contains(&limit) {
+        return Err(bad_query(format!("`limit` is {limit}; choose 1 to {PAGE_KEYS_MAX}")));
     }
+    let cursor = URL_SAFE_NO_PAD.decode(query.cursor);
+    let cursor = cursor.map_err(|_| bad_query("`cursor` is not the cursor of a response"))?;
+    Ok(StateQuery { prefix: query.prefix.into(), cursor: cursor.into(), limit })
 }
 
 fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
     cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor))
 }
 
-/// Lists keys with their states.
-pub(crate) async fn keys(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<ListQuery>,
-) -> ApiResult {
-    let (keys, cursor) = api.admin().key_states(&group(name)?, query.checked()?).await?;
+pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyStatePage> {
+    let (keys, cursor) =
+        api.admin().key_states(&group(call.path.group)?, checked(call.query)?).await?;
     ok(&KeyStatePage { keys, cursor: cursor_text(cursor) })
 }
 
-/// Lists the timers that have not fired.
-pub(crate) async fn timers(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(query): QueryParams<ListQuery>,
-) -> ApiResult {
-    let (timers, cursor) = api.admin().timers(&group(name)?, query.checked()?).await?;
+pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
+    let (timers, cursor) =
+        api.admin().timers(&group(call.path.group)?, checked(call.query)?).await?;
     ok(&TimerPage { timers, cursor: cursor_text(cursor) })
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Reset {
-    #[serde(default, deserialize_with = "null_as_default")]
-    dry_run: bool,
-}
-
-/// Deletes all state of a group, and delivers all retained events again.
-pub(crate) async fn reset(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    request: Request,
-) -> ApiResult {
-    let name = group(name)?;
-    let Reset { dry_run } = api.read_json(request).await?;
+pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {
+    let name = group(call.path.group)?;
+    let ResetRequest { dry_run } = api.read_json(call.request).await?;
     ok(&api.admin().reset_state(&name, dry_run).await?)
 }
 

@@ -2,55 +2,37 @@
 
 use std::time::Duration;
 
-use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use serde::Deserialize;
+use tidings_api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
+use tidings_api::{NewTopic, Overrun, TopicChangeInfo, TopicInfo, TopicSettings};
 use tidings_config::quantity::{parse_duration, parse_size, show_duration, show_size};
 use tidings_types::name::TopicName;
 use tidings_types::retention::{FOREVER, TopicRetention};
 
-use crate::api::{Api, ApiResult, json, ok};
+use crate::api::{Api, ApiResult, Call, json, ok};
 use crate::error_codes;
-use crate::params::{DryRun, PathParams, QueryParams, topic};
+use crate::params::{field, topic};
 use crate::problem::Problem;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Create {
-    name: TopicName,
-}
-
-pub(crate) async fn list(State(api): State<Api>) -> ApiResult {
+pub(crate) async fn list(api: Api, _: Call<ListTopics>) -> ApiResult<Vec<TopicInfo>> {
     ok(&api.admin().topics().await?)
 }
 
-pub(crate) async fn show(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-) -> ApiResult {
-    ok(&api.admin().topic(&topic(name)?).await?)
+pub(crate) async fn show(api: Api, call: Call<ShowTopic>) -> ApiResult<TopicInfo> {
+    ok(&api.admin().topic(&topic(call.path.topic)?).await?)
 }
 
-/// Creates a topic: 201 if it is new, 200 if it already exists.
-pub(crate) async fn create(State(api): State<Api>, request: Request) -> ApiResult {
-    let Create { name } = api.read_json(request).await?;
+pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<TopicInfo> {
+    let NewTopic { name } = api.read_json(call.request).await?;
+    let name: TopicName = field(error_codes::WRONG_SHAPE, "name", name)?;
     let is_new = api.admin().create_topic(name.clone()).await?;
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok(json(status, &api.admin().topic(&name).await?))
+    json(status, &api.admin().topic(&name).await?)
 }
 
 /// Shorter ages and smaller sizes are rather mistakes of the unit.
 const AGE_MIN: Duration = Duration::from_secs(1);
 const BYTES_MIN: u64 = 1 << 20;
-
-/// Settings that are missing stay as they are.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Change {
-    age: Option<String>,
-    bytes: Option<String>,
-    overrun: Option<Overrun>,
-}
 
 /// `None` for `default`.
 fn parse_age(text: &str) -> Result<Option<Duration>, Problem> {
@@ -86,21 +68,10 @@ pub(super) fn parse_bytes(field: &str, text: &str) -> Result<Option<u64>, Proble
     }
 }
 
-/// How retention treats events that a group has not settled.
-#[derive(Deserialize, PartialEq)]
-#[serde(rename_all = "snake_case")]
-enum Overrun {
-    Keep,
-    Drop,
-}
-
-pub(crate) async fn change(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
-    request: Request,
-) -> ApiResult {
-    let (name, Change { age, bytes, overrun }) = (topic(name)?, api.read_json(request).await?);
+pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<TopicChangeInfo> {
+    let (name, TopicSettings { age, bytes, overrun }) =
+        (topic(call.path.topic)?, api.read_json(call.request).await?);
+    let overrun: Option<Overrun> = field(error_codes::WRONG_SHAPE, "overrun", overrun)?;
     let age = age.as_deref().map(parse_age).transpose()?;
     let bytes = bytes.as_deref().map(|text| parse_bytes("bytes", text)).transpose()?;
     let change = |retention: &mut TopicRetention| {
@@ -108,13 +79,9 @@ pub(crate) async fn change(
         retention.bytes = bytes.unwrap_or(retention.bytes);
         retention.drops = overrun.map_or(retention.drops, |overrun| overrun == Overrun::Drop);
     };
-    ok(&api.admin().change_retention(&name, change, dry_run).await?)
+    ok(&api.admin().change_retention(&name, change, call.query.dry_run).await?)
 }
 
-pub(crate) async fn remove(
-    State(api): State<Api>,
-    PathParams(name): PathParams<String>,
-    QueryParams(DryRun { dry_run }): QueryParams<DryRun>,
-) -> ApiResult {
-    ok(&api.admin().remove_topic(&topic(name)?, dry_run).await?)
+pub(crate) async fn remove(api: Api, call: Call<RemoveTopic>) -> ApiResult<TopicInfo> {
+    ok(&api.admin().remove_topic(&topic(call.path.topic)?, call.query.dry_run).await?)
 }

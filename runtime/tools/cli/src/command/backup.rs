@@ -11,7 +11,10 @@ use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
-use tidings::api::time_text;
+use tidings::api::routes::{ExportEntries, ExportEvents, ExportRows, ExportState};
+use tidings::api::{
+    ExportEntriesQuery, ExportEventsQuery, ExportRowsQuery, ExportStateQuery, Request, time_text,
+};
 use tidings_backup::{BackupError, BackupOptions, Exported, Listed, Source, Summary, create};
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -190,12 +193,12 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn get(&mut self, path: &str) -> Result<Bytes, ClientError> {
+    fn get(&mut self, request: &Request<()>) -> Result<Bytes, ClientError> {
         self.runtime.block_on(async {
             let began = Instant::now().max(self.next_at.unwrap_or_else(Instant::now));
             tokio::time::sleep_until(began.into()).await;
             let bytes = loop {
-                match self.client.bytes(path).await {
+                match self.client.bytes(request).await {
                     Err(error)
                         if self.next_at.is_some()
                             && is_passing(&error)
@@ -227,15 +230,15 @@ impl Source for Cluster {
     type Error = Failure;
 
     fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, Failure> {
-        let mark = since.and_then(|mark| Some((mark.index, mark.timeline?.get())));
-        let query = mark.map(|(index, timeline)| format!("?index={index}&timeline={timeline}"));
-        self.get(&format!("/v1/backup/state{}", query.unwrap_or_default())).map_err(Failure::Client)
+        let mark = since.and_then(|mark| Some((mark.index.get(), mark.timeline?.get())));
+        let (index, timeline) = mark.unzip();
+        self.get(&ExportState::request(&ExportStateQuery { index, timeline }))
+            .map_err(Failure::Client)
     }
 
     fn rows(&mut self, cluster: ClusterId, start: &[u8]) -> Result<Bytes, Failure> {
-        let start = URL_SAFE_NO_PAD.encode(start);
-        self.get(&format!("/v1/backup/rows?cluster={cluster}&start={start}"))
-            .map_err(Failure::Client)
+        let (cluster, start) = (cluster.to_string(), URL_SAFE_NO_PAD.encode(start));
+        self.get(&ExportRows::request(&ExportRowsQuery { cluster, start })).map_err(Failure::Client)
     }
 
     fn entries(
@@ -244,8 +247,8 @@ impl Source for Cluster {
         indexes: RangeInclusive<LogIndex>,
     ) -> Result<Bytes, Failure> {
         let (first, last) = (indexes.start().get(), indexes.end().get());
-        self.get(&format!("/v1/backup/entries?cluster={cluster}&first={first}&last={last}"))
-            .map_err(Failure::Client)
+        let query = ExportEntriesQuery { cluster: cluster.to_string(), first, last };
+        self.get(&ExportEntries::request(&query)).map_err(Failure::Client)
     }
 
     fn events(
@@ -254,13 +257,13 @@ impl Source for Cluster {
         topic: TopicId,
         events: Range<Offset>,
     ) -> Result<Exported, Failure> {
-        let (topic, Range { start: from, end }) = (topic.get(), events);
-        match self.get(&format!(
-            "/v1/backup/events?cluster={cluster}&topic={topic}&from={from}&end={end}"
-        )) {
+        let (from, end) = (events.start.get(), events.end.get());
+        let query =
+            ExportEventsQuery { cluster: cluster.to_string(), topic: topic.get(), from, end };
+        match self.get(&ExportEvents::request(&query)) {
             Ok(bytes) => Ok(Exported::File(bytes)),
             Err(ClientError::Refused(problem)) if problem.status == 410 => {
-                Ok(Exported::Deleted { start: problem.start.map_or(end, Offset::new) })
+                Ok(Exported::Deleted { start: problem.start.map_or(events.end, Offset::new) })
             }
             Err(error) => Err(Failure::Client(error)),
         }

@@ -1,8 +1,9 @@
 //! `tidings bridge`: list, show, pause and resume bridges to other brokers.
 
 use clap::{Args, Subcommand};
-use tidings::api::{BridgeInfo, GroupInfo};
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
+use tidings::api::{BridgeInfo, Empty};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
@@ -32,7 +33,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let (client, output) = (context.client()?, &context.output);
     match command {
         Command::Ls => {
-            let bridges = list(&client).await?;
+            let bridges = client.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
                 output.hint("no bridges: docs/bridges.md says how to configure them");
@@ -41,29 +42,20 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Show(Name { bridge }) => print(&client, output, &bridge).await?,
-        Command::Pause(Name { bridge }) => set(&client, output, &bridge, "pause").await?,
-        Command::Resume(Name { bridge }) => set(&client, output, &bridge, "resume").await?,
+        Command::Pause(Name { bridge }) => {
+            client.call(PauseGroup::request(&bridge_group(&bridge), &Empty {})).await?;
+            print(&client, output, &bridge).await?;
+        }
+        Command::Resume(Name { bridge }) => {
+            client.call(ResumeGroup::request(&bridge_group(&bridge), &Empty {})).await?;
+            print(&client, output, &bridge).await?;
+        }
     }
     Ok(())
 }
 
-async fn list(client: &NodeClient) -> Result<Vec<BridgeInfo>, CliError> {
-    Ok(client.get("/v1/bridges").await?)
-}
-
-async fn set(
-    client: &NodeClient,
-    output: &Output,
-    name: &str,
-    action: &str,
-) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/{action}", segment(&bridge_group(name)));
-    let _: GroupInfo = client.post(&path, JSON, "{}").await?;
-    print(client, output, name).await
-}
-
 async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), CliError> {
-    let bridges = list(client).await?;
+    let bridges = client.call(ListBridges::request()).await?;
     let Some(bridge) = bridges.iter().find(|bridge| bridge.name == name) else {
         let what = format!("no node runs a bridge {name:?}");
         return Err(CliError::Usage { what, help: "`tidings bridge ls` lists all bridges" });

@@ -9,12 +9,15 @@ use std::time::Duration;
 use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
-use tidings_client::{ClientError, JSON, NodeClient, segment};
+use tidings::api::routes::{Lease, Report};
+use tidings::api::{LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome};
+use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_config::quantity::parse_duration;
 use tidings_types::layout::acks::cut_message;
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -64,16 +67,9 @@ pub(crate) struct Args {
 }
 
 #[derive(Deserialize)]
-struct Leased {
-    #[serde(default)]
-    lease: String,
-    events: Vec<Box<RawValue>>,
-}
-
-#[derive(Deserialize)]
 struct Position {
-    topic: String,
-    offset: u64,
+    topic: TopicName,
+    offset: Offset,
 }
 
 struct Consumer<'a> {
@@ -118,9 +114,14 @@ impl Consumer<'_> {
     /// Asks for one event, and handles it. Returns whether there was one.
     async fn handle_next(&self, last_error: &mut String) -> Result<bool, CliError> {
         let Args { group, topics, types, lease, .. } = &self.args;
-        let body = json!({"topics": topics, "types": types, "wait_ms": millis(WAIT), "lease_ms": millis(*lease)});
-        let path = format!("/v1/groups/{}/lease", segment(group));
-        let leased: Leased = match self.client.post(&path, JSON, body.to_string()).await {
+        let body = LeaseRequest {
+            topics: topics.iter().cloned().collect(),
+            types: types.iter().cloned().collect(),
+            max_events: None,
+            wait_ms: Some(millis(WAIT)),
+            lease_ms: Some(millis(*lease)),
+        };
+        let leased = match self.client.call(Lease::request(group, &body)).await {
             Ok(leased) => leased,
             Err(error) if is_temporary(&error) => {
                 if std::mem::replace(last_error, error.to_string()) != *last_error {
@@ -133,7 +134,7 @@ impl Consumer<'_> {
         };
         last_error.clear();
         let Some(event) = leased.events.first() else { return Ok(false) };
-        self.handle(&format!("/v1/leases/{}", segment(&leased.lease)), event).await?;
+        self.handle(&leased.lease.unwrap_or_default(), event).await?;
         Ok(true)
     }
 
@@ -151,21 +152,19 @@ impl Consumer<'_> {
                 return Ok(());
             }
         };
-        let mut outcome = match &ended {
-            Ok((status, _)) if status.success() => json!({"outcome": "ack"}),
+        let (outcome, error, delay_ms) = match &ended {
+            Ok((status, _)) if status.success() => (OutcomeKind::Ack, None, None),
             Ok((status, error)) if status.code() == Some(EXIT_DEAD_LETTER) => {
-                json!({"outcome": "dead_letter", "error": error})
+                (OutcomeKind::DeadLetter, Some(error.clone()), None)
             }
-            Ok((_, error)) => json!({"outcome": "retry", "error": error}),
+            Ok((_, error)) => (OutcomeKind::Retry, Some(error.clone()), None),
             // The event is not the cause, so it keeps its attempts.
-            Err(error) => json!({"outcome": "retry", "error": error.to_string(), "delay_ms": 0}),
+            Err(error) => (OutcomeKind::Retry, Some(error.to_string()), Some(0)),
         };
-        if let Some(fields) = outcome.as_object_mut() {
-            fields.insert("topic".to_owned(), topic.as_str().into());
-            fields.insert("offset".to_owned(), offset.into());
-        }
-        if let Err(error) = self.report(lease, &[outcome]).await {
-            self.context.output.hint(&format!("{topic}@{offset} may be delivered again: {error}"));
+        let event = format!("{topic}@{offset}");
+        let outcome = ReportedOutcome { topic, offset, outcome, error, delay_ms, emit: Vec::new() };
+        if let Err(error) = self.report(lease, vec![outcome]).await {
+            self.context.output.hint(&format!("{event} may be delivered again: {error}"));
         }
         let program = self.args.command.first().cloned().unwrap_or_default();
         let not_run = |error| format!("the command cannot be run: {error}");
@@ -178,17 +177,17 @@ impl Consumer<'_> {
     async fn keep_lease(&self, lease: &str) -> ClientError {
         loop {
             sleep(self.args.lease / HEARTBEATS_PER_LEASE).await;
-            if let Err(error) = self.report(lease, &[]).await {
+            if let Err(error) = self.report(lease, Vec::new()).await {
                 return error;
             }
         }
     }
 
     /// Repeats a report until it arrives, or until the lease must have expired.
-    async fn report(&self, lease: &str, outcomes: &[Value]) -> Result<(), ClientError> {
-        let (body, began) = (json!({"outcomes": outcomes}).to_string(), Instant::now());
+    async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
+        let (body, began) = (ReportRequest { outcomes }, Instant::now());
         loop {
-            match self.client.post::<Value>(lease, JSON, body.clone()).await {
+            match self.client.call(Report::request(lease, &body)).await {
                 Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
                     sleep(RETRY_DELAY).await;
                 }

@@ -6,13 +6,18 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Subcommand;
-use tidings::api::{CredentialInfo, IssuedCredential};
+use tidings::api::routes::{
+    CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
+    ShowCredential,
+};
+use tidings::api::{CredentialInfo, IssuedCredential, NewCredential, RotateRequest};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_config::quantity::parse_duration;
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::name::{BadName, CredentialName, GroupName, service_of};
+use tidings_types::seam::millis;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -98,7 +103,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Create { grants, publish_rate: Rate(publish_rate) } => {
             let permissions =
                 grants.added_to(Permissions { publish_rate, ..Permissions::default() });
-            print_secret(output, &client.create_credential(&grants.name, &permissions).await?)?;
+            let new = NewCredential::new(&grants.name, &permissions);
+            print_secret(output, &client.call(CreateCredential::request(&new)).await?)?;
             if permissions.n_names() == 0 {
                 output.hint("it allows nothing yet");
                 output.next(&[&format!(
@@ -111,7 +117,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Ls => {
-            let credentials = client.credentials().await?;
+            let credentials = client.call(ListCredentials::request()).await?;
             output.list(&credentials, &HEADER, cells)?;
             output.next(&[match credentials.is_empty() {
                 true => "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC",
@@ -128,7 +134,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             change(context, &name, |now| Ok(Permissions { publish_rate, ..now })).await?;
         }
         Command::Rotate { name, keep_old } => {
-            let rotated = client.rotate_credential(&name, keep_old).await?;
+            let terms = RotateRequest { keep_old_ms: millis(keep_old) };
+            let rotated = client.call(RotateCredential::request(name.as_str(), &terms)).await?;
             print_secret(output, &rotated)?;
             output.hint(&match &rotated.credential.old_secret_expires_at {
                 Some(time) => format!("the old secret is valid until {time}"),
@@ -140,7 +147,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings instance ls"]);
         }
         Command::Revoke { name } => {
-            output.one(&client.revoke_credential(&name).await?, |it| {
+            output.one(&client.call(RevokeCredential::request(name.as_str())).await?, |it| {
                 format!(
                     "credential {name} is revoked; it had {}",
                     count_noun(it.instances, "instance")
@@ -166,8 +173,8 @@ async fn change(
     edit: impl FnOnce(Permissions) -> Result<Permissions, CliError>,
 ) -> Result<(), CliError> {
     let client = context.client()?;
-    let permissions = edit(client.credential(name).await?.permissions)?;
-    let changed = client.set_permissions(name, &permissions).await?;
+    let permissions = edit(client.call(ShowCredential::request(name.as_str())).await?.permissions)?;
+    let changed = client.call(SetPermissions::request(name.as_str(), &permissions.into())).await?;
     context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
     context.output.hint("the permissions apply to running instances too");
     context.output.next(&["tidings instance ls"]);

@@ -5,16 +5,19 @@ mod selection;
 mod bulk;
 
 use clap::Subcommand;
-use serde_json::json;
-use tidings::api::{DeadLetterInfo, DeadLetterList, DiscardInfo, RedriveInfo};
-use tidings_client::{JSON, segment};
+use tidings::api::routes::{
+    EditDeadLetter, ListDeadLetters, ListDeadLettersOfGroup, ShowDeadLetter,
+};
+use tidings::api::{
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, DiscardInfo, EventRef, NewPayload, RedriveInfo,
+};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
+use crate::command::dead::bulk::Action;
 use crate::command::dead::selection::{DeadLetterArgs, DeadLetterFilterArgs};
 use crate::command::event::tell;
-use crate::command::event_ref::EventRef;
 use crate::command::event_text;
 use crate::command::publish::{content, given};
 
@@ -92,26 +95,28 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let (server, output) = (context.client()?, &context.output);
     match command {
         Command::Ls { name, group, filter, limit } => {
-            let mut more = vec![("limit", limit.to_string())];
-            more.extend(name.or(group).map(|group| ("group", group)));
-            list(output, &server.get(&format!("/v1/dead{}", filter.query(&more))).await?)?;
+            let query =
+                DeadLetterQuery { group: name.or(group), limit: Some(limit), ..filter.query() };
+            list(output, &server.call(ListDeadLetters::request(&query)).await?)?;
         }
         Command::Show { group, event } => {
-            let path = path_of(&group, &event);
-            let dead_letter: DeadLetterInfo = server.get(&path).await?;
+            let offset = event.position().to_string();
+            let dead_letter =
+                server.call(ShowDeadLetter::request(&group, &event.topic, &offset)).await?;
             output.one(&dead_letter, show)?;
             output.next(&[&remedy(&dead_letter)]);
         }
         Command::Edit { group, event, payload, base64 } => {
-            let body = edit_body(&payload, base64)?;
-            let path = path_of(&group, &event);
-            let dead_letter: DeadLetterInfo = server.put(&path, JSON, body).await?;
+            let (offset, body) = (event.position().to_string(), edit_body(&payload, base64)?);
+            let dead_letter =
+                server.call(EditDeadLetter::request(&group, &event.topic, &offset, &body)).await?;
             output.one(&dead_letter, show)?;
             output.next(&[&format!("tidings dead redrive {group} {event}")]);
         }
         Command::Redrive { group, selection, dry_run, rate } => {
             let redriven =
-                bulk::run(context, (&group, "redrive"), selection.body(dry_run)?, rate).await?;
+                bulk::run(context, (&group, Action::Redrive), selection.body(dry_run)?, rate)
+                    .await?;
             let done = RedriveInfo { redriven, dry_run, cursor: None };
             output.one(&done, |done| match done.dry_run {
                 true => format!("{} would be redriven to {group}", done.redriven),
@@ -121,7 +126,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Discard { group, selection, dry_run } => {
             let discarded =
-                bulk::run(context, (&group, "discard"), selection.body(dry_run)?, None).await?;
+                bulk::run(context, (&group, Action::Discard), selection.body(dry_run)?, None)
+                    .await?;
             let done = DiscardInfo { discarded, dry_run, cursor: None };
             output.one(&done, |done| match done.dry_run {
                 true => format!("{} of {group} would be deleted", done.discarded),
@@ -130,13 +136,13 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings dead ls"]);
         }
         Command::Export { group, filter } => {
-            let mut after = Vec::new();
+            let mut query = filter.query();
             loop {
-                let path = format!("/v1/groups/{}/dead{}", segment(&group), filter.query(&after));
-                let DeadLetterList { dead_letters, next, .. } = server.get(&path).await?;
+                let DeadLetterList { dead_letters, next, .. } =
+                    server.call(ListDeadLettersOfGroup::request(&group, &query)).await?;
                 dead_letters.iter().try_for_each(|dead_letter| output.json_line(dead_letter))?;
                 let Some(next) = next else { break };
-                after = vec![("after", next)];
+                query.after = Some(next);
             }
         }
     }
@@ -186,10 +192,6 @@ fn cells(dead_letter: &DeadLetterInfo) -> Vec<String> {
     ]
 }
 
-fn path_of(group: &str, event: &EventRef) -> String {
-    format!("/v1/groups/{}/dead/{}/{}", segment(group), segment(&event.topic), event.position())
-}
-
 fn show(dead_letter: &DeadLetterInfo) -> String {
     let DeadLetterInfo { group, reason, message, attempts, dead_at, .. } = dead_letter;
     let event = event_text::event(&dead_letter.topic, &dead_letter.event);
@@ -206,12 +208,11 @@ fn show(dead_letter: &DeadLetterInfo) -> String {
     text
 }
 
-fn edit_body(payload: &str, is_base64: bool) -> Result<String, CliError> {
+fn edit_body(payload: &str, is_base64: bool) -> Result<NewPayload, CliError> {
     if is_base64 {
         // The `base64` command wraps its lines.
         let text: String = given(payload)?.split_ascii_whitespace().collect();
-        return Ok(json!({ "data_base64": text }).to_string());
+        return Ok(NewPayload { data: None, data_base64: Some(text) });
     }
-    // Inserted as text, so that the payload keeps every byte.
-    Ok(format!(r#"{{"data":{}}}"#, content(payload)?))
+    Ok(NewPayload { data: Some(content(payload)?), data_base64: None })
 }

@@ -1,17 +1,18 @@
 //! `tidings event`: the delivery history of one event, and the chain of an event or a key.
 
 use serde::Serialize;
+use tidings::api::routes::{ShowChain, ShowEvent, ShowEventAt};
 use tidings::api::{
-    AttemptInfo, ChainInfo, DeliveryHistoryInfo, DuplicateInfo, GroupDeliveryInfo, printable,
+    AttemptInfo, ChainInfo, ChainQuery, DeliveryHistoryInfo, DuplicateInfo, EventRef,
+    GroupDeliveryInfo, HistoryQuery, IdQuery, printable,
 };
 use tidings_client::ClientError;
-use tidings_client::{NodeClient, segment};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, shell_quote};
 use tidings_types::name::TopicName;
 
-use crate::command::event_ref::EventRef;
 use crate::command::event_text::{self, status_line};
 use crate::command::event_tree;
 
@@ -38,7 +39,8 @@ struct Found {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
     if let Some(key) = args.key {
-        let chain: ChainInfo = server.get(&format!("/v1/chain?key={}", segment(&key))).await?;
+        let query = ChainQuery { key: Some(key.clone()), ..ChainQuery::default() };
+        let chain = server.call(ShowChain::request(&query)).await?;
         output.one(&chain, |chain| match chain.events.is_empty() && chain.gaps.is_empty() {
             true => format!("no retained event has the key {}", printable(&key)),
             false => event_tree::chain(chain, None),
@@ -76,18 +78,23 @@ async fn find(server: &NodeClient, id: &str, only: Option<String>) -> Result<Fou
         && only.is_none()
         && TopicName::new(&topic).is_ok()
     {
-        match server.get(&format!("/v1/topics/{topic}/events/{offset}")).await {
+        let query = HistoryQuery { related: None };
+        match server.call(ShowEventAt::request(&topic, &offset.to_string(), &query)).await {
             Err(ClientError::Refused(problem)) if problem.status == 404 => {}
             history => {
-                let (history, path) =
-                    (history?, format!("/v1/chain?topic={topic}&offset={offset}"));
-                return Ok(Found { history, chain: server.get(&path).await? });
+                let (history, topic, offset) = (history?, Some(topic), Some(offset));
+                let query = ChainQuery { topic, offset, ..ChainQuery::default() };
+                return Ok(Found {
+                    history,
+                    chain: server.call(ShowChain::request(&query)).await?,
+                });
             }
         }
     }
-    let only = only.map(|topic| format!("topic={}", segment(&topic))).unwrap_or_default();
-    let history = server.get(&format!("/v1/events/{}?{only}", segment(id))).await?;
-    Ok(Found { history, chain: server.get(&format!("/v1/chain?id={}&{only}", segment(id))).await? })
+    let query = IdQuery { topic: only, related: None };
+    let history = server.call(ShowEvent::request(id, &query)).await?;
+    let query = ChainQuery { id: Some(id.to_owned()), topic: query.topic, ..ChainQuery::default() };
+    Ok(Found { history, chain: server.call(ShowChain::request(&query)).await? })
 }
 
 fn show(Found { history, chain }: &Found) -> String {

@@ -1,15 +1,19 @@
 //! `tidings group`: list, show, pause, resume and seek groups, and retry or give up events.
 
 use clap::Subcommand;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
-use tidings::api::{DeadLetterInfo, GroupInfo, RetryInfo, RetryingEventInfo, SubscriptionInfo};
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::routes::{
+    AddDeadLetter, ListGroups, ListRetrying, PauseGroup, RemoveGroup, ResumeGroup, Retry,
+    ShowGroup, Unsubscribe,
+};
+use tidings::api::{
+    DeadLetterRequest, DryRunQuery, Empty, EventRef, GroupInfo, RemoveGroupQuery, RetryRequest,
+    RetryingEventInfo, RetryingList, SubscriptionInfo,
+};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
 
-use crate::command::event_ref::{EventArgs, EventRef};
 use crate::command::{group_forget, group_seek, group_set, group_text};
 
 #[derive(Debug, Subcommand)]
@@ -68,8 +72,12 @@ pub(crate) enum Command {
     Retry {
         /// Name of the group
         group: String,
-        #[command(flatten)]
-        selection: EventArgs,
+        /// The events, each as TOPIC@OFFSET
+        #[arg(required_unless_present = "all")]
+        events: Vec<EventRef>,
+        /// All events of the group
+        #[arg(long, conflicts_with = "events")]
+        all: bool,
     },
     /// Give one event up: it becomes a dead letter now, also while it is retried or runs. Later
     /// events of its key wait only until a running attempt has ended
@@ -84,19 +92,6 @@ pub(crate) enum Command {
     },
 }
 
-#[derive(Serialize)]
-struct DeadLetterRequest<'a> {
-    #[serde(flatten)]
-    event: &'a EventRef,
-    reason: &'a str,
-}
-
-#[derive(Deserialize)]
-struct RetryingList {
-    events: Vec<RetryingEventInfo>,
-    more: usize,
-}
-
 const HEADER: [&str; 8] =
     ["GROUP", "STATE", "WORKERS", "RESTARTS", "LAG", "RETRYING", "DEAD-LETTERS", "TOPICS"];
 const RETRYING_HEADER: [&str; 4] = ["EVENT", "ATTEMPTS", "NEXT-ATTEMPT", "MESSAGE"];
@@ -106,7 +101,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let (client, output) = (context.client()?, &context.output);
     match command {
         Command::Ls => {
-            let groups: Vec<GroupInfo> = client.get("/v1/groups").await?;
+            let groups = client.call(ListGroups::request()).await?;
             output.list(&groups, &HEADER, cells)?;
             match groups.iter().find(|group| group.dead_letters > 0) {
                 Some(group) => output.next(&[&format!("tidings dead ls {}", group.name)]),
@@ -117,8 +112,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Show { group } => {
-            let path = format!("/v1/groups/{}", segment(&group));
-            let group: GroupInfo = client.get(&path).await?;
+            let group = client.call(ShowGroup::request(&group)).await?;
             output.one(&group, show)?;
             if group.paused_events > 0 {
                 output.next(&[
@@ -134,14 +128,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Pause { group } => {
-            let path = format!("/v1/groups/{}/pause", segment(&group));
-            let paused: GroupInfo = client.post(&path, JSON, "{}").await?;
+            let paused = client.call(PauseGroup::request(&group, &Empty {})).await?;
             output.one(&paused, show)?;
             output.next(&[&format!("tidings group resume {group}")]);
         }
         Command::Resume { group } => {
-            let path = format!("/v1/groups/{}/resume", segment(&group));
-            let resumed: GroupInfo = client.post(&path, JSON, "{}").await?;
+            let resumed = client.call(ResumeGroup::request(&group, &Empty {})).await?;
             output.one(&resumed, show)?;
             output.next(&[&format!("tidings group show {group}")]);
         }
@@ -158,10 +150,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             dead_letter(&client, output, &group, &event, &reason).await?
         }
         Command::Retrying { group } => list_retrying(&client, output, &group).await?,
-        Command::Retry { group, selection: event } => {
-            let body = event.body("events");
-            let path = format!("/v1/groups/{}/retry", segment(&group));
-            let done: RetryInfo = client.post(&path, JSON, body).await?;
+        Command::Retry { group, events, all } => {
+            let done = client.call(Retry::request(&group, &RetryRequest { events, all })).await?;
             output.one(&done, |done| {
                 format!("retrying {} of {group} now", count_noun(done.retried.into(), "event"))
             })?;
@@ -177,9 +167,9 @@ async fn remove(
     (group, delete_state): (&str, bool),
     dry_run: bool,
 ) -> Result<(), CliError> {
-    let path =
-        format!("/v1/groups/{}?delete_state={delete_state}&dry_run={dry_run}", segment(group));
-    let group: GroupInfo = client.delete(&path).await?;
+    let group = client
+        .call(RemoveGroup::request(group, &RemoveGroupQuery { delete_state, dry_run }))
+        .await?;
     output.one(&group, |group| {
         let lag = count_noun(group.lag, "unsettled event");
         let dead_letters = count_noun(group.dead_letters, "dead letter");
@@ -200,8 +190,8 @@ async fn unsubscribe(
     (group, topic): (&str, &str),
     dry_run: bool,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/topics/{}?dry_run={dry_run}", segment(group), segment(topic));
-    let subscription: SubscriptionInfo = client.delete(&path).await?;
+    let subscription =
+        client.call(Unsubscribe::request(group, topic, &DryRunQuery { dry_run })).await?;
     output.one(&subscription, |subscription| {
         let lag = count_noun(subscription.lag, "unsettled event");
         format!("subscription of {group} to {topic} with {lag} {}", removed(dry_run))
@@ -217,9 +207,9 @@ async fn dead_letter(
     event: &EventRef,
     reason: &str,
 ) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/dead-letter", segment(group));
-    let body = json!(DeadLetterRequest { event, reason });
-    let dead_letter: DeadLetterInfo = client.post(&path, JSON, body.to_string()).await?;
+    let EventRef { topic, partition, offset } = event.clone();
+    let body = DeadLetterRequest { topic, partition, offset, reason: reason.to_owned() };
+    let dead_letter = client.call(AddDeadLetter::request(group, &body)).await?;
     output.one(&dead_letter, |_| {
         format!("{event} is a dead letter of {group} now; later events of its key go on")
     })?;
@@ -228,8 +218,7 @@ async fn dead_letter(
 }
 
 async fn list_retrying(client: &NodeClient, output: &Output, group: &str) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/retrying", segment(group));
-    let RetryingList { events, more } = client.get(&path).await?;
+    let RetryingList { events, more } = client.call(ListRetrying::request(group)).await?;
     output.list(&events, &RETRYING_HEADER, retrying)?;
     if more > 0 {
         output.hint(&format!("and {more} more that are not listed"));

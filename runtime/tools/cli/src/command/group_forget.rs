@@ -2,9 +2,9 @@
 
 use std::io::{self, IsTerminal};
 
-use serde_json::json;
-use tidings::api::ForgetInfo;
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::routes::ForgetType;
+use tidings::api::{ForgetInfo, ForgetRequest};
+use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
@@ -24,10 +24,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let path = format!("/v1/groups/{}/forget", segment(&args.group));
-    let body = |dry_run: bool| json!({ "type": args.kind, "dry_run": dry_run }).to_string();
+    let body = |dry_run| ForgetRequest { kind: args.kind.clone(), dry_run };
+    let forget = |dry_run| client.call(ForgetType::request(&args.group, &body(dry_run)));
     if !args.dry_run && !args.yes && output.is_for_people() && io::stdin().is_terminal() {
-        output.hint(&describe(&client.post(&path, JSON, body(true)).await?));
+        output.hint(&describe(&forget(true).await?));
         output.hint("Forget the type? [y/N]");
         // Input that cannot be read is no confirmation.
         let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
@@ -38,7 +38,7 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
             });
         }
     }
-    let forgotten: ForgetInfo = client.post(&path, JSON, body(args.dry_run)).await?;
+    let forgotten = forget(args.dry_run).await?;
     output.one(&forgotten, describe)?;
     output.next(&[&format!("tidings group show {}", forgotten.group)]);
     Ok(())

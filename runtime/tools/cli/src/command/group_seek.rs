@@ -1,8 +1,8 @@
 //! `tidings group seek`: moves a group on one topic, or lets a stateful group start again.
 
-use serde_json::json;
-use tidings::api::{ResetInfo, ResetTopicInfo, SeekInfo};
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::routes::{ResetState, Seek};
+use tidings::api::{ResetInfo, ResetRequest, ResetTopicInfo, SeekInfo, SeekPosition, SeekRequest};
+use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 
@@ -31,16 +31,14 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
     let Args { group, topic, to, keep_state, reset_state, dry_run } = args;
-    let path = format!("/v1/groups/{}", segment(&group));
     if reset_state {
-        let body = json!({ "dry_run": dry_run }).to_string();
-        let reset: ResetInfo = client.post(&format!("{path}/state/reset"), JSON, body).await?;
+        let reset = client.call(ResetState::request(&group, &ResetRequest { dry_run })).await?;
         output.one(&reset, |reset| describe_reset(&group, reset))?;
     } else {
-        let to = to.map(|to| to.parse::<u64>().map_or_else(|_| json!(to), |offset| json!(offset)));
-        let body =
-            json!({ "topic": topic, "to": to, "keep_state": keep_state, "dry_run": dry_run });
-        let sought: SeekInfo = client.post(&format!("{path}/seek"), JSON, body.to_string()).await?;
+        let (topic, to) = topic.zip(to).expect("both are required without --reset-state");
+        let to = to.parse().map_or(SeekPosition::Word(to), SeekPosition::Offset);
+        let body = SeekRequest { topic, to, keep_state, dry_run };
+        let sought = client.call(Seek::request(&group, &body)).await?;
         output.one(&sought, |sought| describe_seek(&group, sought))?;
     }
     output.next(&[&format!("tidings group show {group}")]);

@@ -1,9 +1,9 @@
 //! `tidings group set`: changes the limits of a group.
 
 use clap::ArgGroup;
-use serde_json::json;
-use tidings::api::GroupInfo;
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::GroupLimits;
+use tidings::api::routes::ChangeGroup;
+use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_config::quantity::show_size;
@@ -26,10 +26,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let body =
-        json!({ "state_bytes": args.state_bytes, "dead_letter_bytes": args.dead_letter_bytes });
-    let path = format!("/v1/groups/{}", segment(&args.group));
-    let group: GroupInfo = client.put(&path, JSON, body.to_string()).await?;
+    let Args { group, state_bytes, dead_letter_bytes } = args;
+    let limits = GroupLimits { state_bytes, dead_letter_bytes };
+    let group = client.call(ChangeGroup::request(&group, &limits)).await?;
     output.one(&group, |group| {
         let state =
             group.keyed_state.as_ref().map(|it| format!("state up to {}, and ", state_limit(it)));

@@ -1,6 +1,7 @@
 //! `tidings instance`: lists the service instances of a cluster.
 
 use clap::Subcommand;
+use tidings::api::routes::ListInstances;
 use tidings::api::{InstanceInfo, InstanceState};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -27,7 +28,8 @@ const HEADER: [&str; 9] = [
 const ERROR_CHARS_MAX: usize = 60;
 
 pub(crate) async fn run(context: &Context, Command::Ls: Command) -> Result<(), CliError> {
-    let (instances, output) = (context.client()?.instances().await?, &context.output);
+    let (instances, output) =
+        (context.client()?.call(ListInstances::request()).await?, &context.output);
     output.list(&instances, &HEADER, |instance| cells(instance, usize::MAX))?;
     if instances.is_empty() {
         output.hint(

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use rustix::process::Signal;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::json;
-use tidings::api::{NodeInfo, StatusInfo};
+use tidings::api::routes::{ContinueWithout, DrainNode, ListNodes, RemoveNodes, ShowStatus};
+use tidings::api::{Empty, LostNodes, NodeInfo, NodeRemoval};
 use tidings_client::ClientError;
-use tidings_client::{JSON, NodeClient};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::table;
@@ -74,7 +75,7 @@ pub(crate) enum Command {
     },
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 struct Affected {
     nodes: Vec<String>,
 }
@@ -83,7 +84,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let output = &context.output;
     match command {
         Command::Ls => {
-            let nodes: Vec<NodeInfo> = context.client()?.get("/v1/nodes").await?;
+            let nodes = context.client()?.call(ListNodes::request()).await?;
             output.one(&nodes, |nodes| nodes_table(nodes))?;
             output.next(&["tidings status -w", "tidings node drain n2", "tidings node add"]);
             Ok(())
@@ -104,7 +105,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
             drain(context, node).await?;
             output.hint("it stays a replica until it is stopped, and works again after a restart");
-            let nodes: Vec<NodeInfo> = server.get("/v1/nodes").await?;
+            let nodes = server.call(ListNodes::request()).await?;
             if nodes.iter().all(|node| node.state != "up" || node.drain.is_some()) {
                 output.hint("no node handles events now: restart a drained one");
             }
@@ -129,10 +130,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 
 async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), CliError> {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
-    let body = json!({ "nodes": names }).to_string();
-    let waiting: Affected =
-        context.client()?.post("/v1/nodes/continue-without", JSON, body).await?;
     let lost = names.join(" and ");
+    let request = ContinueWithout::request(&LostNodes { nodes: names });
+    let waiting = Affected { nodes: context.client()?.call(request).await?.nodes };
     context
         .output
         .one(&waiting, |it| format!("{} stopped waiting for {lost}", it.nodes.join(" and ")))?;
@@ -146,7 +146,7 @@ async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), Cli
 /// Prepares the directory of a new node. It joins when it starts.
 async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
     let mut cluster = flags.open()?;
-    let status: StatusInfo = context.client_of(&flags.dir)?.get("/v1/status").await?;
+    let status = context.client_of(&flags.dir)?.call(ShowStatus::request()).await?;
     let node = cluster.add_node(status.next_node.parse().ok())?;
     let settings = cluster.settings_for_new_node()?;
     cluster.prepare(&node, &settings)?;
@@ -189,7 +189,7 @@ async fn remove(
         }
         cluster.forget(nodes)?;
     }
-    let remaining = server.get::<Vec<NodeInfo>>("/v1/nodes").await.unwrap_or_default();
+    let remaining = server.call(ListNodes::request()).await.unwrap_or_default();
     if remaining.iter().filter(|node| node.member == "voter").count() == 1 {
         context.output.hint("one node is left, with the only copy of the events");
     }
@@ -206,11 +206,11 @@ async fn request_removal(
 ) -> Result<Affected, CliError> {
     let names: Vec<_> = nodes.iter().map(ToString::to_string).collect();
     let successor = successor.map(|node| node.to_string());
-    let body = json!({ "nodes": names, "successor": successor, "dry_run": dry_run }).to_string();
+    let body = NodeRemoval { nodes: names.clone(), successor, dry_run };
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let mut has_told = false;
     loop {
-        match server.post::<Affected>("/v1/nodes/remove", JSON, body.clone()).await {
+        match server.call(RemoveNodes::request(&body)).await {
             Err(ClientError::Refused(problem))
                 if problem.retry == "same" && Instant::now() < deadline =>
             {
@@ -225,7 +225,7 @@ async fn request_removal(
             Err(ClientError::Lost { .. }) if !dry_run && are_gone(server, &names).await => {
                 return Ok(Affected { nodes: names });
             }
-            result => return Ok(result?),
+            result => return Ok(Affected { nodes: result?.nodes }),
         }
     }
 }
@@ -234,7 +234,7 @@ async fn request_removal(
 async fn are_gone(server: &NodeClient, names: &[String]) -> bool {
     let deadline = Instant::now() + GONE_TIMEOUT;
     while Instant::now() < deadline {
-        let nodes = server.get::<Vec<NodeInfo>>("/v1/nodes").await;
+        let nodes = server.call(ListNodes::request()).await;
         if nodes.is_ok_and(|nodes| !nodes.iter().any(|node| names.contains(&node.name))) {
             return true;
         }
@@ -246,7 +246,7 @@ async fn are_gone(server: &NodeClient, names: &[String]) -> bool {
 /// Returns when the node has handed over.
 async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
     let server = context.client()?;
-    let _: serde_json::Value = server.post(&format!("/v1/nodes/{node}/drain"), JSON, "{}").await?;
+    server.call(DrainNode::request(&node.to_string(), &Empty {})).await?;
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     let info = loop {
         let info = find(&server, node).await?;
@@ -270,7 +270,7 @@ async fn drain(context: &Context, node: NodeId) -> Result<(), CliError> {
 }
 
 async fn find(server: &NodeClient, node: NodeId) -> Result<NodeInfo, CliError> {
-    let nodes: Vec<NodeInfo> = server.get("/v1/nodes").await?;
+    let nodes = server.call(ListNodes::request()).await?;
     let found = nodes.into_iter().find(|info| info.name == node.to_string());
     found.ok_or_else(|| CliError::Usage {
         what: format!("the cluster has no node {node}"),

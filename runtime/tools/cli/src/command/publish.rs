@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
-use tidings_client::{ClientError, JSON, NDJSON, NodeClient, Problem, segment};
+use tidings::api::routes::Publish;
+use tidings::api::{EventBody, EventResult, PublishedInfo, Request, Text};
+use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, shell_quote};
@@ -48,63 +50,6 @@ pub(crate) struct Args {
     file: Option<PathBuf>,
 }
 
-/// The JSON of one event in a request.
-#[derive(Serialize)]
-struct Outgoing<'a> {
-    #[serde(rename = "type")]
-    kind: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deliver_at: Option<&'a str>,
-    data: &'a RawValue,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Published {
-    id: String,
-    topic: String,
-    /// Absent for partition 0.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition: Option<u32>,
-    offset: u64,
-    #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
-    is_duplicate: bool,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Scheduled {
-    id: String,
-    topic: String,
-    deliver_at: String,
-    #[serde(default, rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
-    is_duplicate: bool,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    warnings: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct BatchPublished {
-    /// Absent if the events are published later.
-    first_offset: Option<u64>,
-    count: u64,
-    /// Absent without duplicates.
-    #[serde(default)]
-    events: Vec<EventResult>,
-    #[serde(default)]
-    warnings: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct EventResult {
-    #[serde(default, rename = "duplicate")]
-    is_duplicate: bool,
-}
-
 #[derive(Debug, Serialize)]
 struct FilePublished {
     topic: String,
@@ -125,35 +70,31 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 }
 
 async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Result<(), CliError> {
-    let body = outgoing(&args)?;
-    let began = Instant::now();
-    let path = events_path(&args.topic);
-    if args.deliver_at.is_some() {
-        let scheduled: Scheduled = client.post(&path, JSON, body).await?;
-        context.output.one(
-            &scheduled,
-            |Scheduled { id, topic, deliver_at, is_duplicate, .. }| {
-                let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
-                format!("{stored}, to be published to {topic} at {deliver_at}  id {id}")
-            },
-        )?;
-        warn(context, &scheduled.warnings);
-        context.output.next(&["tidings scheduled ls"]);
-        return Ok(());
-    }
-    let published: Published = client.post(&path, JSON, body).await?;
-    let duration = began.elapsed();
-    context.output.one(
-        &published,
-        |Published { id, topic, partition, offset, is_duplicate, .. }| {
-            let position = EventPosition::new(partition.unwrap_or_default(), *offset);
-            let ms = duration.as_secs_f64() * 1e3;
+    let (request, began) = (outgoing(&args)?, Instant::now());
+    let published = client.call(request).await?;
+    let ms = began.elapsed().as_secs_f64() * 1e3;
+    let (topic, id) = (&published.topic, published.id.as_deref().unwrap_or_default());
+    let EventResult { partition, offset, deliver_at, is_duplicate } = &published.result;
+    let (text, next) = match (offset, deliver_at) {
+        (Some(offset), _) => {
+            let position = EventPosition::new(*partition, *offset);
             let stored = if *is_duplicate { "duplicate: already stored as" } else { "stored" };
-            format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms")
-        },
-    )?;
+            let next = format!("tidings event {}", shell_quote(id));
+            (format!("{stored} {topic} @{position}  id {id}  in {ms:.1} ms"), next)
+        }
+        (None, Some(time)) => {
+            let stored = if *is_duplicate { "duplicate: already stored" } else { "stored" };
+            let next = "tidings scheduled ls".to_owned();
+            (format!("{stored}, to be published to {topic} at {time}  id {id}"), next)
+        }
+        (None, None) => {
+            let (server, reason) = (client.url().to_owned(), "it has no offset".to_owned());
+            return Err(ClientError::NotUnderstood { server, reason }.into());
+        }
+    };
+    context.output.one(&published, |_| text.clone())?;
     warn(context, &published.warnings);
-    context.output.next(&[&format!("tidings event {}", shell_quote(&published.id))]);
+    context.output.next(&[&next]);
     Ok(())
 }
 
@@ -161,12 +102,13 @@ fn warn<'a>(context: &Context, warnings: impl IntoIterator<Item = &'a String>) {
     warnings.into_iter().for_each(|warning| context.output.hint(&format!("warning: {warning}")));
 }
 
-fn outgoing(args: &Args) -> Result<String, CliError> {
+fn outgoing(args: &Args) -> Result<Request<PublishedInfo>, CliError> {
     let data = content(args.data.as_deref().unwrap_or_default())?;
     let words = [&args.kind, &args.key, &args.id, &args.deliver_at];
-    let [kind, key, id, deliver_at] = words.map(Option::as_deref);
-    let event = Outgoing { kind, key, id, deliver_at, data: &data };
-    Ok(serde_json::to_string(&event).expect("strings and valid JSON serialize"))
+    let [kind, key, id, deliver_at] = words.map(|word| Some(Text(word.as_ref()?.into())));
+    let (kind, data) = (kind.unwrap_or_default(), Some(&*data));
+    let event = EventBody { kind, key, id, deliver_at, data, ..EventBody::default() };
+    Ok(Publish::request(&args.topic, &event))
 }
 
 /// The payload as given, or standard input for `-`. Checks that it is JSON.
@@ -197,20 +139,20 @@ async fn publish_file(
     let bar = progress::bytes(&context.output, n_bytes);
     let mut chunks = Chunks::new(reader, file);
     let (mut last_line_stored, mut warnings) = (0, BTreeSet::new());
-    let (began, path) = (Instant::now(), events_path(topic));
+    let began = Instant::now();
     let (mut n_events, mut duplicates, mut first_offset) = (0, 0, None);
     loop {
         // An invalid line is found before its request is sent.
         let chunk = chunks.next().map_err(|cause| partly(last_line_stored, &[], cause))?;
         let Some(Chunk { body, lines }) = chunk else { break };
         let n_bytes = body.len();
-        let published = publish_patiently(client, &path, body.into())
+        let published = publish_patiently(client, topic, body.into())
             .await
             .map_err(|cause| partly(last_line_stored, &lines, cause.into()))?;
         last_line_stored = lines.last().copied().unwrap_or(last_line_stored);
         let n_duplicates =
             published.events.iter().filter(|event| event.is_duplicate).count() as u64;
-        n_events += published.count.saturating_sub(n_duplicates);
+        n_events += published.count.unwrap_or_default().saturating_sub(n_duplicates);
         duplicates += n_duplicates;
         first_offset = first_offset.or(published.first_offset);
         warnings.extend(published.warnings);
@@ -240,14 +182,14 @@ async fn publish_file(
 /// Waits while the node is busy, or the credential has used up its rate. A refused request has stored nothing.
 async fn publish_patiently(
     client: &NodeClient,
-    path: &str,
+    topic: &str,
     body: Bytes,
-) -> Result<BatchPublished, ClientError> {
+) -> Result<PublishedInfo, ClientError> {
     const PAUSE: Duration = Duration::from_millis(200);
     const WAIT_MAX: Duration = Duration::from_secs(120);
     let began = Instant::now();
     loop {
-        match client.post(path, NDJSON, body.clone()).await {
+        match client.call(Publish::encoded(topic, NDJSON, body.clone())).await {
             Err(ClientError::Refused(it)) if it.status == 429 && began.elapsed() < WAIT_MAX => {
                 tokio::time::sleep(PAUSE).await;
             }
@@ -309,10 +251,6 @@ fn in_file(lines: &[u64], cause: CliError) -> CliError {
     ClientError::Refused(problem).into()
 }
 
-fn events_path(topic: &str) -> String {
-    format!("/v1/topics/{}/events", segment(topic))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -337,7 +275,7 @@ mod tests {
                 file: None,
             };
             let expected = format!(r#"{{"type":"a.v1","key":"k\"","data":{data}}}"#);
-            assert_eq!(outgoing(&args).unwrap(), expected);
+            assert_eq!(outgoing(&args).unwrap().body.unwrap().1, expected);
         }
     }
 

@@ -1,9 +1,8 @@
 //! `tidings scheduled`: list and cancel events that are published later.
 
 use clap::Subcommand;
-use serde::{Deserialize, Serialize};
-use tidings::api::{CancelInfo, ScheduledEventInfo};
-use tidings_client::segment;
+use tidings::api::routes::{CancelScheduled, ListScheduled};
+use tidings::api::{CancelQuery, ScheduledEventInfo, ScheduledList, ScheduledQuery};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
@@ -32,21 +31,15 @@ pub(crate) enum Command {
     },
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct ScheduledList {
-    events: Vec<ScheduledEventInfo>,
-    more: usize,
-}
-
 const HEADER: [&str; 5] = ["DELIVER AT", "TOPIC", "TYPE", "KEY", "ID"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
     match command {
         Command::Ls { topic, limit } => {
-            let topic = topic.map(|topic| format!("&topic={}", segment(&topic)));
-            let path = format!("/v1/scheduled?limit={limit}{}", topic.unwrap_or_default());
-            let ScheduledList { events, more } = server.get(&path).await?;
+            let query = ScheduledQuery { topic, limit: Some(limit) };
+            let ScheduledList { events, more } =
+                server.call(ListScheduled::request(&query)).await?;
             output.list(&events, &HEADER, cells)?;
             if more > 0 {
                 output.hint(&format!("and {more} more; use --limit to list more"));
@@ -60,13 +53,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Cancel { id, topic, source } => {
-            let pair = |(name, value): (&str, Option<String>)| {
-                Some(format!("{name}={}", segment(&value?)))
-            };
-            let query: Vec<_> =
-                [("topic", topic), ("source", source)].into_iter().filter_map(pair).collect();
-            let path = format!("/v1/scheduled/{}?{}", segment(&id), query.join("&"));
-            let done: CancelInfo = server.delete(&path).await?;
+            let done =
+                server.call(CancelScheduled::request(&id, &CancelQuery { topic, source })).await?;
             output.one(&done, |done| {
                 format!("{} cancelled", count_noun(done.cancelled.into(), "event"))
             })?;

@@ -4,9 +4,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use serde::Serialize;
-use serde_json::Value;
-use tidings::api::{RemovedSchemasInfo, SchemaInfo, TopicTypeInfo, TopicTypesInfo, shell_quote};
-use tidings_client::{JSON, NodeClient, segment};
+use serde_json::value::to_raw_value;
+use tidings::api::routes::{
+    DescribeEvents, ListSchemas, RegisterSchema, RemoveSchemas, ShowSchemas,
+};
+use tidings::api::{
+    JsonSchema, RegisterQuery, RemoveSchemasQuery, SchemaInfo, TopicTypeInfo, TopicTypesInfo,
+    shell_quote,
+};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
@@ -69,8 +75,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     match command {
         Command::Ls { topic } => {
             let topics: Vec<TopicTypesInfo> = match topic {
-                Some(topic) => vec![of_topic(&server, &topic).await?],
-                None => server.get("/v1/schemas").await?,
+                Some(topic) => vec![server.call(ShowSchemas::request(&topic)).await?],
+                None => server.call(ListSchemas::request()).await?,
             };
             let rows = topics
                 .iter()
@@ -79,7 +85,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&["tidings schema show TOPIC TYPE", "tidings schema put TOPIC TYPE FILE"]);
         }
         Command::Show(of) => {
-            let types = of_topic(&server, &of.topic).await?.types.into_iter();
+            let types = server.call(ShowSchemas::request(&of.topic)).await?.types.into_iter();
             let schemas: Vec<_> = types
                 .filter(|it| it.event_type == of.event_type)
                 .flat_map(|it| it.schemas)
@@ -94,10 +100,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             put(context, &server, &of, &file, group.as_deref()).await?
         }
         Command::Rm { of, owner, keep_newest } => {
-            let owner =
-                owner.map(|owner| format!("&owner={}", segment(&owner))).unwrap_or_default();
-            let path = format!("{}?keep_newest={keep_newest}{owner}", of.path());
-            let removed: RemovedSchemasInfo = server.delete(&path).await?;
+            let query = RemoveSchemasQuery { owner, keep_newest };
+            let removed =
+                server.call(RemoveSchemas::request(&of.topic, &of.event_type, &query)).await?;
             output.one(&removed, |it| {
                 format!("removed {} of {}", count_noun(it.removed.into(), "schema"), of.event_type)
             })?;
@@ -126,13 +131,15 @@ async fn put(
             return Err(CliError::File { path: file.to_owned(), reason });
         }
     }
-    let query = group.map(|group| format!("?group={}", segment(group))).unwrap_or_default();
-    let registered: Value = server.put(&(of.path() + &query), JSON, schema.to_string()).await?;
+    let query = RegisterQuery { group: group.map(str::to_owned) };
+    let schema = JsonSchema(to_raw_value(&schema).expect("it was read as JSON"));
+    let registered =
+        server.call(RegisterSchema::request(&of.topic, &of.event_type, &query, &schema)).await?;
     output.one(&registered, |_| {
         format!("the schema of {} is registered on {}", of.event_type, of.topic)
     })?;
 
-    let topic = of_topic(server, &of.topic).await?;
+    let topic = server.call(ShowSchemas::request(&of.topic)).await?;
     match group {
         Some(group) if !topic.consumers.iter().any(|it| it == group) => {
             output.hint(&format!("no group {group} reads {}; check both names", of.topic));
@@ -159,18 +166,8 @@ async fn put(
 }
 
 pub(crate) async fn asyncapi(context: &Context) -> Result<(), CliError> {
-    let document: Value = context.client()?.get("/v1/asyncapi").await?;
+    let document = context.client()?.call(DescribeEvents::request()).await?;
     context.output.one(&document, |document| format!("{document:#}"))
-}
-
-async fn of_topic(server: &NodeClient, topic: &str) -> Result<TopicTypesInfo, CliError> {
-    Ok(server.get(&format!("/v1/topics/{}/schemas", segment(topic))).await?)
-}
-
-impl TypeOnTopic {
-    fn path(&self) -> String {
-        format!("/v1/topics/{}/schemas/{}", segment(&self.topic), segment(&self.event_type))
-    }
 }
 
 fn cells(Row { topic, info }: &Row<'_>) -> Vec<String> {

@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
+use tidings::api::routes::{ListSchemas, ReadEvents, ShowTopic};
 use tidings::api::{
-    EventInfo, SchemaInfo, SchemaRole, TopicInfo, TopicTypeInfo, TopicTypesInfo, printable,
+    EventInfo, PageQuery, SchemaInfo, SchemaRole, TopicInfo, TopicTypeInfo, TopicTypesInfo,
+    printable,
 };
-use tidings_client::{NodeClient, segment};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
@@ -60,18 +62,12 @@ struct Subject<'a> {
     findings: &'a mut Vec<Finding>,
 }
 
-#[derive(Deserialize)]
-struct SearchPage {
-    events: Vec<EventInfo>,
-    searched_to: u64,
-}
-
 pub(crate) async fn run(
     context: &Context,
     server: &NodeClient,
     args: Args,
 ) -> Result<(), CliError> {
-    let topics: Vec<TopicTypesInfo> = server.get("/v1/schemas").await?;
+    let topics = server.call(ListSchemas::request()).await?;
     let mut findings = Vec::new();
     for path in schema_files(&args.paths)? {
         let (topic, event_type, new) = read_schema(&path)?;
@@ -278,8 +274,9 @@ async fn newest_events(
     (topic, event_type): (&str, &str),
     n_events: usize,
 ) -> Result<Option<Vec<EventInfo>>, CliError> {
-    let path = format!("/v1/topics/{}", segment(topic));
-    let TopicInfo { start, end: mut before, broker: None, .. } = server.get(&path).await? else {
+    let TopicInfo { start, end: mut before, broker: None, .. } =
+        server.call(ShowTopic::request(topic)).await?
+    else {
         return Ok(None);
     };
     let mut events = Vec::new();
@@ -288,10 +285,10 @@ async fn newest_events(
         if limit == 0 || before <= start {
             break;
         }
-        let query =
-            format!("{path}/events?type={}&before={before}&limit={limit}", segment(event_type));
-        let page: SearchPage = server.get(&query).await?;
-        before = page.searched_to;
+        let (kind, limit) = (Some(event_type.to_owned()), Some(limit));
+        let query = PageQuery { kind, before: Some(before), limit, ..PageQuery::default() };
+        let page = server.call(ReadEvents::request(topic, &query)).await?;
+        before = page.searched_to.unwrap_or(start);
         events.extend(page.events);
     }
     Ok(Some(events))

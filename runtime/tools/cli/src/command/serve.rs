@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 use tidings::Node;
+use tidings::api::routes::ListTopics;
 use tidings::signals::ShutdownSignal;
 use tidings_bridges::Bridges;
 use tidings_command::context::{Context, NodeFlags};
@@ -50,9 +51,10 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let (url, ready_ms) = (process::url(&running), began.elapsed().as_millis() as u64);
         let output = &context.output_of_node(&running);
         output.hint(&format!(
-            "tidings {}   node {node}   data: {data_dir}\n  events   {url}/v1/topics     metrics  \
+            "tidings {}   node {node}   data: {data_dir}\n  events   {url}{}     metrics  \
              {url}/metrics\nready in {ready_ms} ms.",
             env!("CARGO_PKG_VERSION"),
+            ListTopics::path(),
         ));
         output.hint(&match running.instances_addr() {
             Some(address) => format!("services connect with TIDINGS_CONNECT={address}"),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use tidings::api::{ChildInfo, RestartInfo, ServiceInfo};
-use tidings_client::{JSON, segment};
+use tidings::api::routes::{ListServices, RestartService, ShowService};
+use tidings::api::{ChildInfo, Empty, RestartInfo, ServiceInfo};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
@@ -34,8 +34,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Restart { group } => return restart(context, &group).await,
     };
     let services: Vec<ServiceInfo> = match group {
-        Some(group) => vec![server.get(&format!("/v1/services/{}", segment(&group))).await?],
-        None => server.get("/v1/services").await?,
+        Some(group) => vec![server.call(ShowService::request(&group)).await?],
+        None => server.call(ListServices::request()).await?,
     };
     output.one(&services, |services| tree(services))?;
     match services.iter().find(|service| service.reason.is_some()) {
@@ -50,8 +50,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 }
 
 async fn restart(context: &Context, group: &str) -> Result<(), CliError> {
-    let path = format!("/v1/services/{}/restart", segment(group));
-    let restarted: RestartInfo = context.client()?.post(&path, JSON, "{}").await?;
+    let restarted = context.client()?.call(RestartService::request(group, &Empty {})).await?;
     let show = |it: &RestartInfo| format!("{} restarts on {}", it.service, it.nodes.join(", "));
     context.output.one(&restarted, show)?;
     context.output.next(&[&format!("tidings service tree {group}")]);

@@ -3,17 +3,16 @@
 use std::io;
 
 use clap::Subcommand;
-use serde::Serialize;
 use serde_json::value::RawValue;
+use tidings::api::routes::{ListStates, ListTimers, RemoveState, SetState, ShowState};
 use tidings::api::{
-    KeyStateInfo, KeyStatePage, StateEditInfo, TimerInfo, TimerPage, printable, shell_quote,
+    EventRef, KeyPageQuery, KeyQuery, KeyStateInfo, NewState, ReadStateQuery, StateEditInfo,
+    TimerInfo, printable, shell_quote,
 };
-use tidings_client::{JSON, NodeClient, segment};
+use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
-
-use crate::command::event_ref::EventRef;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -72,12 +71,6 @@ pub(crate) struct ListArgs {
     cursor: Option<String>,
 }
 
-#[derive(Serialize)]
-struct NewState {
-    state: Box<RawValue>,
-    version: Option<u32>,
-}
-
 const KEY_HEADER: [&str; 5] = ["KEY", "VERSION", "BYTES", "TIMERS", "STATE"];
 const TIMER_HEADER: [&str; 3] = ["DUE-AT", "TIMER", "KEY"];
 /// The most items that a node puts on a page.
@@ -89,15 +82,16 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let (client, output) = (context.client()?, &context.output);
     match command {
         Command::Get { key, after } => {
-            let after = after.map(|event| format!("&after={}", segment(&event.to_string())));
-            let found = client.get(&(key.path() + &after.unwrap_or_default())).await?;
+            let after = after.map(|event| event.to_string());
+            let query = ReadStateQuery { key: key.key, after, cluster: None };
+            let found = client.call(ShowState::request(&key.group, &query)).await?;
             output.one(&on_one_line(found), show)?;
         }
         Command::Ls(args) => list(&client, output, &args).await?,
         Command::Set { key, json, version } => {
-            let body = serde_json::to_vec(&NewState { state: read_state(json)?, version });
-            let body = body.expect("JSON and a number are always JSON");
-            let done: StateEditInfo = client.put(&key.path(), JSON, body).await?;
+            let query = KeyQuery { key: key.key.clone() };
+            let body = NewState { state: read_state(json)?, version };
+            let done = client.call(SetState::request(&key.group, &query, &body)).await?;
             output.one(&done, |StateEditInfo { key, version, existed }| {
                 let how = if *existed { "replaced" } else { "created" };
                 let version = version.unwrap_or_default();
@@ -109,7 +103,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&get_command(&key.group, &key.key)]);
         }
         Command::Rm { key } => {
-            let done: StateEditInfo = client.delete(&key.path()).await?;
+            let done =
+                client.call(RemoveState::request(&key.group, &KeyQuery { key: key.key })).await?;
             output.one(&done, |done| {
                 format!("state and timers of {} removed", printable(&done.key))
             })?;
@@ -117,12 +112,6 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
     }
     Ok(())
-}
-
-impl Key {
-    fn path(&self) -> String {
-        format!("/v1/groups/{}/state?key={}", segment(&self.group), segment(&self.key))
-    }
 }
 
 fn get_command(group: &str, key: &str) -> String {
@@ -145,21 +134,20 @@ fn read_state(argument: String) -> Result<Box<RawValue>, CliError> {
 /// Asks for pages until it has `limit` items or the list ends.
 async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(), CliError> {
     let (group, noun) = (&args.group, if args.timers { "timers" } else { "keys" });
-    let prefix = segment(args.prefix.as_deref().unwrap_or_default());
+    let prefix = args.prefix.clone().unwrap_or_default();
     let (mut keys, mut timers) = (Vec::new(), Vec::new());
     let mut cursor = Some(args.cursor.clone().unwrap_or_default());
     while let (Some(from), n_left @ 1..) =
         (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
     {
-        let (from, limit) = (segment(from), n_left.min(PAGE_ITEMS_MAX));
-        let query = format!("prefix={prefix}&cursor={from}&limit={limit}");
-        let path = format!("/v1/groups/{}/state/{noun}?{query}", segment(group));
+        let limit = Some(n_left.min(PAGE_ITEMS_MAX));
+        let query = KeyPageQuery { prefix: prefix.clone(), cursor: from.clone(), limit };
         cursor = if args.timers {
-            let page: TimerPage = client.get(&path).await?;
+            let page = client.call(ListTimers::request(group, &query)).await?;
             timers.extend(page.timers);
             page.cursor
         } else {
-            let page: KeyStatePage = client.get(&path).await?;
+            let page = client.call(ListStates::request(group, &query)).await?;
             keys.extend(page.keys.into_iter().map(on_one_line));
             page.cursor
         };

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use tidings::api::routes::ShowStatus;
 use tidings::api::{CheckInfo, ProblemInfo, StatusInfo, printable};
 use tidings_client::ClientError;
 use tidings_command::context::Context;
@@ -38,7 +39,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let server = context.client()?;
     let deadline = Instant::now() + context.load()?.config.client.timeout;
     let status = loop {
-        let status = server.get::<StatusInfo>("/v1/status").await;
+        let status = server.call(ShowStatus::request()).await;
         let is_ready = matches!(&status, Ok(status) if unready(status).is_none());
         let is_worth_waiting = match &status {
             Ok(_) | Err(ClientError::Unreachable { .. } | ClientError::Lost { .. }) => true,
@@ -71,7 +72,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 async fn watch(context: &Context) -> Result<(), CliError> {
     let server = context.client()?;
     loop {
-        match server.get::<StatusInfo>("/v1/status").await {
+        match server.call(ShowStatus::request()).await {
             Ok(status) => context.output.one(&status, |it| CLEAR_SCREEN.to_owned() + &show(it))?,
             Err(error) => context.output.hint(&error.to_string()),
         }

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::value::RawValue;
-use tidings::api::{EventInfo, TopicInfo};
-use tidings_client::{NodeClient, segment};
+use tidings::api::routes::{ReadEvents, ShowTopic};
+use tidings::api::{EventInfo, PageQuery, TopicInfo};
+use tidings_client::NodeClient;
 use tidings_cloudevents::{CloudEvent, json as envelope};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -21,7 +22,7 @@ use crate::command::event_text;
 /// Interval at which topics are polled for new events.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Events per request.
-const PAGE_EVENTS: u64 = 500;
+const PAGE_EVENTS: usize = 500;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -108,18 +109,11 @@ struct TopicReader {
     cluster: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct Page {
-    events: Vec<EventInfo>,
-    next: u64,
-    cluster: String,
-}
-
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let client = context.client()?;
     let mut readers = Vec::new();
     for topic in &args.topics {
-        let topic: TopicInfo = client.get(&format!("/v1/topics/{}", segment(topic))).await?;
+        let topic = client.call(ShowTopic::request(topic)).await?;
         let next = args.from.offset(&topic);
         readers.push(TopicReader { topic: topic.name, next, cluster: None });
     }
@@ -160,11 +154,10 @@ async fn next_page(
     client: &NodeClient,
     reader: &mut TopicReader,
 ) -> Result<Vec<EventInfo>, CliError> {
-    let (topic, next) = (segment(&reader.topic), reader.next);
-    let cluster = reader.cluster.as_ref().map(|id| format!("&cluster={id}")).unwrap_or_default();
-    let path = format!("/v1/topics/{topic}/events?from={next}&limit={PAGE_EVENTS}{cluster}");
-    let page: Page = client.get(&path).await?;
-    (reader.next, reader.cluster) = (page.next, Some(page.cluster));
+    let cluster = reader.cluster.clone();
+    let query = PageQuery { cluster, ..PageQuery::forwards(reader.next, PAGE_EVENTS) };
+    let page = client.call(ReadEvents::request(&reader.topic, &query)).await?;
+    (reader.next, reader.cluster) = (page.next.unwrap_or(reader.next), page.cluster);
     Ok(page.events)
 }
 

@@ -1,9 +1,10 @@
 //! `tidings topic`: list, show, create, change and remove topics.
 
 use clap::{ArgGroup, Subcommand};
-use serde_json::json;
-use tidings::api::{RetentionInfo, TopicChangeInfo, TopicInfo};
-use tidings_client::{JSON, segment};
+use tidings::api::routes::{ChangeTopic, CreateTopic, ListTopics, RemoveTopic, ShowTopic};
+use tidings::api::{
+    DryRunQuery, NewTopic, RetentionInfo, TopicChangeInfo, TopicInfo, TopicSettings,
+};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun, removed};
@@ -57,7 +58,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
     let (server, output) = (context.client()?, &context.output);
     match command {
         Command::Ls => {
-            let topics: Vec<TopicInfo> = server.get("/v1/topics").await?;
+            let topics = server.call(ListTopics::request()).await?;
             output.list(&topics, &HEADER, cells)?;
             if topics.is_empty() {
                 output.hint("no topics yet: a service creates the topics that it subscribes to");
@@ -67,8 +68,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Show { topic } => {
-            let path = format!("/v1/topics/{}", segment(&topic));
-            let topic: TopicInfo = server.get(&path).await?;
+            let topic = server.call(ShowTopic::request(&topic)).await?;
             output.one(&topic, |topic| {
                 tidings_command::output::table(&HEADER, [cells(topic)].into_iter())
             })?;
@@ -78,22 +78,19 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             }
         }
         Command::Create { topic } => {
-            let body = json!({ "name": topic }).to_string();
-            let topic: TopicInfo = server.post("/v1/topics", JSON, body).await?;
+            let topic = server.call(CreateTopic::request(&NewTopic { name: topic })).await?;
             output.one(&topic, |topic| format!("topic {} is ready", topic.name))?;
             let name = &topic.name;
             output.next(&[&format!("tidings publish {name} '{{}}' --type example.v1")]);
         }
         Command::Set { topic, age, bytes, overrun, dry_run } => {
-            let body = json!({ "age": age, "bytes": bytes, "overrun": overrun }).to_string();
-            let path = format!("/v1/topics/{}?dry_run={dry_run}", segment(&topic));
-            let change: TopicChangeInfo = server.put(&path, JSON, body).await?;
+            let (query, body) = (DryRunQuery { dry_run }, TopicSettings { age, bytes, overrun });
+            let change = server.call(ChangeTopic::request(&topic, &query, &body)).await?;
             output.one(&change, |change| change_text(change, dry_run))?;
             output.next(&[&format!("tidings topic show {}", change.topic.name)]);
         }
         Command::Rm { topic, dry_run } => {
-            let path = format!("/v1/topics/{}?dry_run={dry_run}", segment(&topic));
-            let topic: TopicInfo = server.delete(&path).await?;
+            let topic = server.call(RemoveTopic::request(&topic, &DryRunQuery { dry_run })).await?;
             output.one(&topic, |topic| {
                 let n_events = count_noun(topic.end.saturating_sub(topic.start), "event");
                 format!("topic {} with {n_events} {}", topic.name, removed(dry_run))

@@ -7,7 +7,9 @@ use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use tidings::api::GroupInfo;
+use tidings::api::routes::ListGroups;
+use tidings::api::{GroupInfo, Request};
+use tidings::axum::http::Method;
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
@@ -62,9 +64,10 @@ impl DemoCounts {
         let (mut analytics, mut dead_letters) = (u64::MAX, 0);
         for client in &place.clients {
             // Each node counts all sign-ups.
-            let Signups { total } = client.get("/analytics/signups").await?;
+            let Signups { total } =
+                client.call(Request::new(Method::GET, "/analytics/signups".to_owned())).await?;
             analytics = analytics.min(total);
-            let groups: Vec<GroupInfo> = client.get("/v1/groups").await?;
+            let groups = client.call(ListGroups::request()).await?;
             dead_letters = groups.iter().map(|group| group.dead_letters).sum();
         }
         Ok(Self { mails: mails(&place.outboxes)?, analytics, dead_letters })
@@ -150,7 +153,7 @@ impl fmt::Display for DemoReport {
 
 /// One line of progress.
 pub(crate) async fn line(client: &NodeClient, per_second: u64) -> Result<String, CliError> {
-    let groups: Vec<GroupInfo> = client.get("/v1/groups").await?;
+    let groups = client.call(ListGroups::request()).await?;
     let of_group = |group: &GroupInfo| {
         format!("   {} lag {} retrying {}", group.name, count(group.lag), count(group.retrying))
     };

@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
-use tidings::api::StatusInfo;
+use tidings::api::routes::ShowStatus;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_launcher::cluster::Cluster;
@@ -31,7 +31,7 @@ pub(crate) enum Breakable {
 
 pub(super) async fn run(context: &Context, story: Story) -> Result<(), CliError> {
     let client = context.client()?;
-    let status: StatusInfo = client.get("/v1/status").await?;
+    let status = client.call(ShowStatus::request()).await?;
     for outbox in outboxes(Path::new(&status.data_dir))? {
         let changed = match story {
             Story::Break { .. } => break_outbox(&outbox),

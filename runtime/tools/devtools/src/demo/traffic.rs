@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 use serde_json::json;
-use tidings::api::TopicInfo;
-use tidings_client::{ClientError, JSON, NodeClient};
+use tidings::api::routes::{ReadEvents, ShowTopic};
+use tidings::api::{PageQuery, Request};
+use tidings::axum::http::Method;
+use tidings_client::{JSON, NodeClient};
 use tidings_command::error::CliError;
 use tokio::task::JoinSet;
 
@@ -43,13 +45,6 @@ struct Shared {
 pub(crate) struct Traffic {
     shared: Arc<Shared>,
     task: JoinSet<()>,
-}
-
-/// A stored event, as far as it is needed here.
-#[derive(Deserialize)]
-struct StoredSignUp {
-    offset: u64,
-    data: Option<Address>,
 }
 
 #[derive(Deserialize)]
@@ -91,7 +86,7 @@ impl Traffic {
         let n_unknown = unknown.len() as u64;
         let mut next = 0;
         if 0 < n_unknown {
-            let topic: TopicInfo = client.get("/v1/topics/users").await?;
+            let topic = client.call(ShowTopic::request("users")).await?;
             // A topic at a broker cannot be searched from here.
             if topic.broker.is_some() {
                 return Ok(Counts { signed_up, refused, unknown: n_unknown });
@@ -99,12 +94,14 @@ impl Traffic {
             next = topic.start;
         }
         while !unknown.is_empty() {
-            let path = format!("/v1/topics/users/events?from={next}&limit={PAGE_EVENTS}");
-            let events: Vec<StoredSignUp> = client.lines(&path).await?;
+            let query = PageQuery::forwards(next, PAGE_EVENTS);
+            let events = client.call(ReadEvents::request("users", &query)).await?.events;
             let Some(last) = events.last() else { break };
             next = last.offset + 1;
-            for address in events.into_iter().filter_map(|event| event.data) {
-                unknown.remove(&address.email);
+            for data in events.into_iter().filter_map(|event| event.data) {
+                if let Ok(Address { email }) = serde_json::from_str(data.get()) {
+                    unknown.remove(&email);
+                }
             }
         }
         let n_missing = unknown.len() as u64;
@@ -139,8 +136,8 @@ async fn sign_up(client: NodeClient, number: u64, shared: Arc<Shared>) {
     let name = format!("User {number}");
     let email = format!("user-{}-{number}@{domain}", std::process::id());
     let body = json!({ "email": &email, "name": name }).to_string();
-    let answer: Result<SignedUp, ClientError> = client.post("/users", JSON, body).await;
-    let count = match answer {
+    let request = Request::<SignedUp>::new(Method::POST, "/users".to_owned());
+    let count = match client.call(request.with_body(JSON, body.into())).await {
         Ok(_) => &shared.signed_up,
         Err(error) if error.is_outcome_unknown() => {
             shared.unknown().insert(email);

@@ -6,7 +6,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use tidings_client::{Connection, JSON};
+use tidings::api::Empty;
+use tidings::api::routes::ResumeGroup;
+use tidings_client::Connection;
 use tokio::time::sleep;
 
 use crate::harness::broker::FAILING_GROUP;
@@ -18,7 +20,6 @@ const STALL: Duration = Duration::from_millis(300);
 /// Resumes the failing group whenever no event is finished for a while. It ends when it is dropped, and
 /// does nothing to the services of a user.
 pub(super) async fn close_when_stalled(journal: &Journal) -> Infallible {
-    let path = format!("/v1/groups/{FAILING_GROUP}/resume");
     loop {
         let n_finished = journal.n_finished();
         sleep(STALL).await;
@@ -29,7 +30,8 @@ pub(super) async fn close_when_stalled(journal: &Journal) -> Infallible {
         let ports: Vec<_> = journal.addresses().borrow().iter().filter_map(|it| it.port).collect();
         for port in ports {
             // If this keeps failing, the run reports the events that stay unsettled.
-            let _ = Connection::local(port).post(&path, JSON, "{}").await;
+            let resume = ResumeGroup::request(FAILING_GROUP, &Empty {});
+            let _ = Connection::local(port).call(resume).await;
         }
     }
 }

@@ -5,14 +5,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tidings::api::{BridgeInfo, EventInfo};
+use tidings::api::routes::{ListBridges, ReadEvents};
+use tidings::api::{EventInfo, PageQuery};
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::time::{Instant, sleep};
 
 use crate::harness::NoAnswer;
-use crate::harness::inspect::{PAGE_EVENTS, Page};
+use crate::harness::inspect::PAGE_EVENTS;
 use crate::harness::journal::Journal;
 use crate::harness::nemesis::NodeSetup;
 use crate::harness::recorder::Recorder;
@@ -60,7 +61,7 @@ pub(super) async fn read_dead_letters(
             return Err("the bridge that copies them does not end".into());
         }
         sleep(POLL_INTERVAL).await;
-        let bridges = client.get("/v1/bridges").await.and_then(|it| it.json::<Vec<BridgeInfo>>());
+        let bridges = client.call(ListBridges::request()).await;
         let bridge = bridges.ok().and_then(|mut bridges| bridges.pop());
         let is_connected = bridge.as_ref().is_some_and(|it| it.state == "running");
         let n_now = bridge.map_or(0, |bridge| bridge.copied);
@@ -71,8 +72,8 @@ pub(super) async fn read_dead_letters(
     let Some(group) = journal.names().group(FAILING_GROUP) else { return Ok(()) };
     let (mut next, mut listed) = (0, BTreeSet::new());
     while next < n_copied {
-        let path = format!("/v1/topics/{DEAD_LETTERS}/events?from={next}&limit={PAGE_EVENTS}");
-        let page: Page = client.get(&path).await?.json()?;
+        let query = PageQuery::forwards(next, PAGE_EVENTS);
+        let page = client.call(ReadEvents::request(DEAD_LETTERS, &query)).await?;
         for event in &page.events {
             let Some((offset, seen)) = dead_letter(group, event) else { continue };
             // Another process can have given it up again.
@@ -80,7 +81,7 @@ pub(super) async fn read_dead_letters(
                 recorder.record(seen);
             }
         }
-        next = page.next;
+        next = page.next.ok_or("a page does not say where the next page begins")?;
     }
     Ok(())
 }

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tidings::api::routes::{
+    ListDeadLettersOfGroup, ListGroups, ListNodes, ReadEvents, ShowStatus, ShowTopic,
+};
 use tidings::api::{
-    DeadLetterInfo, DeadLetterList, EventInfo, GroupInfo, NodeInfo, StatusInfo, TopicInfo,
+    DeadLetterInfo, DeadLetterList, DeadLetterQuery, EventInfo, GroupInfo, PageQuery, Request,
+    StatusInfo,
 };
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
@@ -25,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Repeating timers never end. So the drain does not wait for events that are stored this long after its last
 /// progress, unless they fail.
 const FOLLOW_UP: Duration = Duration::from_secs(5);
-pub(super) const PAGE_EVENTS: u64 = 5_000;
+pub(super) const PAGE_EVENTS: usize = 5_000;
 
 /// Queries one node and records the responses.
 pub(super) struct Inspector {
@@ -36,12 +39,6 @@ pub(super) struct Inspector {
     workload: Arc<Workload>,
     /// The last recorded ack floors, by group and topic.
     floors: BTreeMap<(u32, u32), u64>,
-}
-
-#[derive(Deserialize)]
-pub(super) struct Page {
-    pub(super) events: Vec<EventInfo>,
-    pub(super) next: u64,
 }
 
 impl Inspector {
@@ -68,7 +65,7 @@ impl Inspector {
     /// Records the ack floors on the run's topics, and returns the groups of all services.
     pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
-        let mut groups: Vec<GroupInfo> = self.get("/v1/groups").await?;
+        let mut groups = self.call(ListGroups::request()).await?;
         // These groups copy events that a broker stores.
         groups.retain(|group| !group.name.starts_with("bridge."));
         // The group of a broadcast service ends with its instance, and the next instance starts again.
@@ -102,7 +99,7 @@ impl Inspector {
     /// Records term, commit and applied index of the replica, and returns the applied index.
     pub(super) async fn status(&mut self) -> Result<u64, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
-        let status: StatusInfo = self.get("/v1/status").await?;
+        let status = self.call(ShowStatus::request()).await?;
         let StatusInfo { term, commit_index: commit, applied_index: applied, .. } = status;
         let leads = status.role == "leader";
         // The status has no last index; it is at least the commit index.
@@ -115,7 +112,7 @@ impl Inspector {
 
     /// The nodes that vote.
     pub(super) async fn voters(&mut self) -> Result<BTreeSet<String>, NoAnswer> {
-        let nodes: Vec<NodeInfo> = self.get("/v1/nodes").await?;
+        let nodes = self.call(ListNodes::request()).await?;
         Ok(nodes.into_iter().filter(|node| node.member == "voter").map(|node| node.name).collect())
     }
 
@@ -153,16 +150,16 @@ impl Inspector {
     /// Reads all topics.
     pub(super) async fn read(&mut self) -> Result<(), NoAnswer> {
         for (number, name) in (1..).zip(self.journal.names().topics) {
-            let topic: TopicInfo = self.get(&format!("/v1/topics/{name}")).await?;
+            let topic = self.call(ShowTopic::request(&name)).await?;
             let (start, end) = (topic.start, topic.end);
             let mut next = start;
             while next < end {
-                let path = format!("/v1/topics/{name}/events?from={next}&limit={PAGE_EVENTS}");
-                let page: Page = self.get(&path).await?;
+                let query = PageQuery::forwards(next, PAGE_EVENTS);
+                let page = self.call(ReadEvents::request(&name, &query)).await?;
                 if page.events.is_empty() {
                     break;
                 }
-                next = page.next;
+                next = page.next.ok_or("a page does not say where the next page begins")?;
                 page.events.iter().for_each(|event| self.tell_read(number, event));
             }
             let (node, topic) = (self.node, number);
@@ -196,9 +193,10 @@ impl Inspector {
     async fn list_dead_letters(&mut self, group: &str) -> Result<Vec<DeadLetterInfo>, NoAnswer> {
         let mut listed: Vec<DeadLetterInfo> = Vec::new();
         loop {
-            let after = listed.last().map(|it| format!("?after={}@{}", it.topic, it.event.offset));
-            let path = format!("/v1/groups/{group}/dead{}", after.unwrap_or_default());
-            let DeadLetterList { dead_letters, next, .. } = self.get(&path).await?;
+            let after = listed.last().map(|it| format!("{}@{}", it.topic, it.event.offset));
+            let query = DeadLetterQuery { after, ..DeadLetterQuery::default() };
+            let DeadLetterList { dead_letters, next, .. } =
+                self.call(ListDeadLettersOfGroup::request(group, &query)).await?;
             let is_last = next.is_none() || dead_letters.is_empty();
             listed.extend(dead_letters);
             if is_last {
@@ -221,10 +219,10 @@ impl Inspector {
         });
     }
 
-    async fn get<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, NoAnswer> {
+    async fn call<T: DeserializeOwned>(&mut self, request: Request<T>) -> Result<T, NoAnswer> {
         let port = self.journal.address(self.node).port;
         self.client.switch_to(port.ok_or("the node takes no work")?);
-        Ok(self.client.get(path).await?.json()?)
+        Ok(self.client.call(request).await?)
     }
 
     fn tell_floor(&mut self, (group, topic): (u32, u32), floor: u64, incarnation: u64) {

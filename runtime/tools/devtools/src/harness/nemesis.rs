@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use thiserror::Error;
-use tidings::api::StatusInfo;
+use tidings::api::routes::ShowStatus;
 use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
 use tidings_client::Connection;
@@ -298,8 +298,7 @@ impl Nemesis {
     async fn leader(&self) -> Option<u32> {
         for node in self.members() {
             let Some(port) = self.journal.address(node).port else { continue };
-            let status = Connection::local(port).get("/v1/status").await;
-            let status = status.and_then(|response| response.json::<StatusInfo>());
+            let status = Connection::local(port).call(ShowStatus::request()).await;
             if status.is_ok_and(|status| status.role == "leader") {
                 return Some(node);
             }

@@ -93,8 +93,8 @@ async fn publish(
         }
         let topic = names.topic(&stream.topic).unwrap_or_default();
         recorder.record(HistoryEvent::Publish { op, publisher, events, topic, place: None });
-        let (path, sent_us) = (format!("/v1/topics/{}/events", stream.topic), now_us());
-        match client.client.publish(&path, 1 < n_events, body).await {
+        let sent_us = now_us();
+        match client.client.publish(&stream.topic, 1 < n_events, body).await {
             PublishOutcome::Stored { first } => {
                 recorder.record(HistoryEvent::Published { op, first });
                 acks.send_modify(|acks| acks.add(sent_us, n_events));

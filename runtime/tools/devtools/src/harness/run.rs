@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use serde_json::Value;
-use tidings::api::GroupInfo;
+use tidings::api::routes::CreateTopic;
+use tidings::api::{GroupInfo, NewTopic};
 use tidings_checker::history::{HistoryEvent, RunInfo};
 use tidings_checker::program::{Allowance, ProgramSummary};
-use tidings_client::{Connection, JSON};
+use tidings_client::Connection;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
@@ -213,8 +213,7 @@ pub(super) async fn begin(
     let names = nemesis.journal.names();
     let mut client = Connection::local(nemesis.journal.address(1).port.unwrap_or_default());
     for topic in &names.topics {
-        let body = format!(r#"{{"name":"{topic}"}}"#);
-        client.post("/v1/topics", JSON, body).await?.json::<Value>()?;
+        client.call(CreateTopic::request(&NewTopic { name: topic.clone() })).await?;
     }
     nemesis.start_services().await?;
     let topics = |group: &GroupInfo| -> Vec<u32> {

@@ -1,22 +1,38 @@
 //! Redrives or discards any number of dead letters, with one request for each part.
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
-use serde::Deserialize;
-use serde_json::{Value, json};
-use tidings_client::{JSON, NodeClient, segment};
+use tidings::api::SelectionRequest;
+use tidings::api::routes::{Discard, Redrive};
+use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::count_noun;
 use tidings_command::progress;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// The response to one request.
-#[derive(Deserialize)]
-struct Step {
-    #[serde(alias = "redriven", alias = "discarded")]
-    n_done: u32,
-    cursor: Option<String>,
+/// The fate of the selected dead letters.
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    Redrive,
+    Discard,
+}
+
+/// Sends one request. Returns its number of dead letters, and the cursor if work is left.
+async fn step(
+    client: &NodeClient,
+    (group, action): (&str, Action),
+    body: &SelectionRequest,
+) -> Result<(u32, Option<String>), ClientError> {
+    match action {
+        Action::Redrive => {
+            client.call(Redrive::request(group, body)).await.map(|it| (it.redriven, it.cursor))
+        }
+        Action::Discard => {
+            client.call(Discard::request(group, body)).await.map(|it| (it.discarded, it.cursor))
+        }
+    }
 }
 
 /// Sends `request` to the route `redrive` or `discard` of a group until the work is complete, for at most `rate`
@@ -24,26 +40,24 @@ struct Step {
 ///
 /// # Errors
 /// If a request fails. The work of earlier requests stays done.
-#[expect(clippy::indexing_slicing, reason = "the request is a JSON object")]
 pub(super) async fn run(
     context: &Context,
-    (group, route): (&str, &str),
-    mut request: Value,
+    target @ (group, _): (&str, Action),
+    mut request: SelectionRequest,
     rate: Option<u32>,
 ) -> Result<u32, CliError> {
     let (client, output) = (context.client()?, &context.output);
-    let path = format!("/v1/groups/{}/dead/{route}", segment(group));
-    if request["dry_run"] == true {
-        return count(&client, &path, request).await;
+    if request.dry_run {
+        return count(&client, target, request).await;
     }
     // Only the progress bar needs the number.
     let n_all = match output.is_for_people() {
-        true => count(&client, &path, request.clone()).await?,
+        true => count(&client, target, request.clone()).await?,
         false => 0,
     };
     let mut ticks = rate.map(|rate| {
         let n_each = (rate / 10).max(1);
-        request["limit"] = json!(n_each);
+        request.limit = NonZeroU32::new(n_each);
         let mut ticks = interval(Duration::from_secs(n_each.into()) / rate);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks
@@ -54,18 +68,18 @@ pub(super) async fn run(
         if let Some(ticks) = &mut ticks {
             ticks.tick().await;
         }
-        let step: Step = client.post(&path, JSON, request.to_string()).await.inspect_err(|_| {
+        let (n_now, cursor) = step(&client, target, &request).await.inspect_err(|_| {
             bar.finish_and_clear();
             let done = count_noun(n_done.into(), "dead letter");
             output.hint(&format!("stopped after {done}; repeat the command for the rest"));
         })?;
-        n_done += step.n_done;
-        bar.inc(step.n_done.into());
-        let Some(cursor) = step.cursor else {
+        n_done += n_now;
+        bar.inc(n_now.into());
+        let Some(cursor) = cursor else {
             bar.finish_and_clear();
             return Ok(n_done);
         };
-        if request["cursor"] == cursor && !has_waited {
+        if request.cursor.as_ref() == Some(&cursor) && !has_waited {
             has_waited = true;
             let hint = format!(
                 "waiting until earlier redriven events are settled; `tidings group show {group}` says why \
@@ -73,19 +87,22 @@ pub(super) async fn run(
             );
             bar.suspend(|| output.hint(&hint));
         }
-        request["cursor"] = json!(cursor);
+        request.cursor = Some(cursor);
     }
 }
 
 /// Counts the dead letters that a request selects.
-#[expect(clippy::indexing_slicing, reason = "the request is a JSON object")]
-async fn count(client: &NodeClient, path: &str, mut request: Value) -> Result<u32, CliError> {
-    request["dry_run"] = json!(true);
+async fn count(
+    client: &NodeClient,
+    target: (&str, Action),
+    mut request: SelectionRequest,
+) -> Result<u32, CliError> {
+    request.dry_run = true;
     let mut n_all = 0;
     loop {
-        let step: Step = client.post(path, JSON, request.to_string()).await?;
-        n_all += step.n_done;
-        let Some(cursor) = step.cursor else { return Ok(n_all) };
-        request["cursor"] = json!(cursor);
+        let (n_now, cursor) = step(client, target, &request).await?;
+        n_all += n_now;
+        let Some(cursor) = cursor else { return Ok(n_all) };
+        request.cursor = Some(cursor);
     }
 }

@@ -1,10 +1,7 @@
 //! Arguments that select dead letters: by name, by condition, or all.
 
-use serde_json::{Map, Value, json};
-use tidings_client::segment;
+use tidings::api::{DeadLetterConditions, DeadLetterQuery, EventRef, SelectionRequest};
 use tidings_command::error::CliError;
-
-use crate::command::event_ref::EventRef;
 
 /// Conditions that dead letters must meet.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -31,26 +28,9 @@ pub(crate) struct DeadLetterFilterArgs {
 }
 
 impl DeadLetterFilterArgs {
-    fn words(&self) -> impl Iterator<Item = (&'static str, &String)> {
+    pub(crate) fn query(self) -> DeadLetterQuery {
         let Self { topic, kind, reason, error, since, until } = self;
-        let words = [
-            ("topic", topic),
-            ("type", kind),
-            ("reason", reason),
-            ("error", error),
-            ("since", since),
-            ("until", until),
-        ];
-        words.into_iter().filter_map(|(name, word)| Some((name, word.as_ref()?)))
-    }
-
-    /// The conditions as a query string, followed by `more`.
-    pub(crate) fn query(&self, more: &[(&str, String)]) -> String {
-        let words = self.words().map(|(name, word)| (name, word.clone()));
-        let words = words.chain(more.iter().map(|(name, word)| (*name, word.clone())));
-        let words: Vec<_> =
-            words.map(|(name, word)| format!("{name}={}", segment(&word))).collect();
-        if words.is_empty() { String::new() } else { format!("?{}", words.join("&")) }
+        DeadLetterQuery { topic, kind, reason, error, since, until, ..DeadLetterQuery::default() }
     }
 }
 
@@ -71,25 +51,19 @@ impl DeadLetterArgs {
     ///
     /// # Errors
     /// If nothing is selected, or arguments contradict each other.
-    pub(crate) fn body(&self, dry_run: bool) -> Result<Value, CliError> {
-        let fit: Map<_, _> = self
-            .filter
-            .words()
-            .map(|(name, word)| (name.to_owned(), Value::from(&**word)))
-            .collect();
-        let body = match (self.events.is_empty(), self.all, fit.is_empty()) {
-            (false, false, true) => json!({ "events": self.events, "dry_run": dry_run }),
-            (true, true, true) => json!({ "all": true, "dry_run": dry_run }),
-            (true, false, false) => json!({ "where": fit, "dry_run": dry_run }),
-            _ => {
-                return Err(CliError::Usage {
-                    what: "select dead letters in exactly one way".to_owned(),
-                    help: "name them as TOPIC@OFFSET, or use --all, or conditions: \
-                           --topic, --type, --reason, --error, --since, --until",
-                });
-            }
-        };
-        Ok(body)
+    pub(crate) fn body(&self, dry_run: bool) -> Result<SelectionRequest, CliError> {
+        let Self { events, all, filter } = self.clone();
+        let DeadLetterFilterArgs { topic, kind, reason, error, since, until } = filter;
+        let conditions = DeadLetterConditions { topic, kind, reason, error, since, until };
+        let conditions = Some(conditions).filter(|it| *it != DeadLetterConditions::default());
+        if u8::from(!events.is_empty()) + u8::from(all) + u8::from(conditions.is_some()) != 1 {
+            return Err(CliError::Usage {
+                what: "select dead letters in exactly one way".to_owned(),
+                help: "name them as TOPIC@OFFSET, or use --all, or conditions: \
+                       --topic, --type, --reason, --error, --since, --until",
+            });
+        }
+        Ok(SelectionRequest { events, all, conditions, dry_run, cursor: None, limit: None })
     }
 }
 
@@ -113,15 +87,16 @@ mod tests {
             filter: DeadLetterFilterArgs::default(),
         };
         let events = vec!["users@7".parse().unwrap()];
-        let body = |selection: &DeadLetterArgs| selection.body(true).ok().map(|it| it.to_string());
+        let body = |selection: &DeadLetterArgs| selection.body(true);
+        let read = |json| serde_json::from_str::<SelectionRequest>(json).unwrap();
         let all = DeadLetterArgs { all: true, ..none.clone() };
-        assert_eq!(body(&all).unwrap(), r#"{"all":true,"dry_run":true}"#);
+        assert_eq!(body(&all).unwrap(), read(r#"{"all":true,"dry_run":true}"#));
         let named = DeadLetterArgs { events: events.clone(), ..none.clone() };
         let expected = r#"{"dry_run":true,"events":[{"offset":7,"topic":"users"}]}"#;
-        assert_eq!(body(&named).unwrap(), expected);
+        assert_eq!(body(&named).unwrap(), read(expected));
         let fitting = DeadLetterArgs { filter: filter(), ..none.clone() };
         let expected = r#"{"dry_run":true,"where":{"reason":"fatal","since":"10 m"}}"#;
-        assert_eq!(body(&fitting).unwrap(), expected);
+        assert_eq!(body(&fitting).unwrap(), read(expected));
         for bad in [
             none.clone(),
             DeadLetterArgs { events: events.clone(), all: true, ..none.clone() },
@@ -134,8 +109,9 @@ mod tests {
 
     #[test]
     fn queries_are_escaped() {
-        assert_eq!(DeadLetterFilterArgs::default().query(&[]), "");
-        let more = [("after", "users@7".to_owned())];
-        assert_eq!(filter().query(&more), "?reason=fatal&since=10%20m&after=users%407");
+        let path = |query| tidings::api::routes::ListDeadLetters::request(&query).path;
+        assert_eq!(path(DeadLetterFilterArgs::default().query()), "/v1/dead");
+        let query = DeadLetterQuery { after: Some("users@7".to_owned()), ..filter().query() };
+        assert_eq!(path(query), "/v1/dead?reason=fatal&since=10+m&after=users%407");
     }
 }

@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use serde::de::DeserializeOwned;
-use tidings::api::{GroupInfo, TopicInfo};
+use tidings::api::PageQuery;
+use tidings::api::routes::{ReadEvents, ShowGroup, ShowTopic};
 use tidings_client::Connection;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,7 +14,7 @@ use crate::harness::bank::account::Account;
 use crate::harness::bank::books::{Books, Logged, wall_ms};
 use crate::harness::bank::service::{GROUP, TOPIC};
 use crate::harness::bank::transfers::HOLD_MS_MAX;
-use crate::harness::inspect::{PAGE_EVENTS, Page};
+use crate::harness::inspect::PAGE_EVENTS;
 use crate::harness::load::Address;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl Auditor {
     ) -> Result<Option<u64>, NoAnswer> {
         self.read_log(port).await?;
         let n_events = self.books.log.len();
-        let group: GroupInfo = self.get(port, &format!("/v1/groups/{GROUP}")).await?;
+        let group = self.at(port).call(ShowGroup::request(GROUP)).await?;
         self.books.n_dead_letters = group.dead_letters;
         if 0 < group.lag && !is_last_try {
             return Ok(Some(group.lag));
@@ -95,7 +95,7 @@ impl Auditor {
 
     /// The offset of the first event that is retained.
     pub(super) async fn log_start(&mut self, port: u16) -> Result<usize, NoAnswer> {
-        let topic: TopicInfo = self.get(port, &format!("/v1/topics/{TOPIC}")).await?;
+        let topic = self.at(port).call(ShowTopic::request(TOPIC)).await?;
         Ok(topic.start as usize)
     }
 
@@ -103,14 +103,14 @@ impl Auditor {
     pub(super) async fn read_log(&mut self, port: u16) -> Result<(), NoAnswer> {
         loop {
             let from = self.books.log.len();
-            let path = format!("/v1/topics/{TOPIC}/events?from={from}&limit={PAGE_EVENTS}");
-            let (Page { events, .. }, seen_ms) = (self.get(port, &path).await?, wall_ms());
+            let page = ReadEvents::request(TOPIC, &PageQuery::forwards(from as u64, PAGE_EVENTS));
+            let (events, seen_ms) = (self.at(port).call(page).await?.events, wall_ms());
             for (offset, event) in (from as u64..).zip(&events) {
                 let data = event.data.as_ref().filter(|_| event.offset == offset);
                 let data = data.ok_or_else(|| format!("offset {offset} has no posting"))?;
                 self.books.log.push(Logged { posting: serde_json::from_str(data.get())?, seen_ms });
             }
-            if (events.len() as u64) < PAGE_EVENTS {
+            if events.len() < PAGE_EVENTS {
                 return Ok(());
             }
         }
@@ -120,13 +120,13 @@ impl Auditor {
         let mut accounts = Vec::new();
         for first in (0..self.n_accounts).step_by(PAGE_ACCOUNTS as usize) {
             let path = format!("/accounts/{first}/{}", self.n_accounts.min(first + PAGE_ACCOUNTS));
-            accounts.extend(self.get::<Vec<Account>>(port, &path).await?);
+            accounts.extend(self.at(port).get(&path).await?.json::<Vec<Account>>()?);
         }
         Ok(accounts)
     }
 
-    async fn get<T: DeserializeOwned>(&mut self, port: u16, path: &str) -> Result<T, NoAnswer> {
+    fn at(&mut self, port: u16) -> &mut Connection {
         self.client.switch_to(port);
-        Ok(self.client.get(path).await?.json()?)
+        &mut self.client
     }
 }

@@ -58,7 +58,6 @@ impl Transfers {
     }
 
     async fn publish(self, mut client: LoadClient, acks: watch::Sender<Acks>) {
-        let path = format!("/v1/topics/{}/events", Posting::TOPIC);
         while let Some(op) = client.next(1).await {
             let posting = self.posting(op);
             let (id, key) = (format!("bank-{op}"), posting.account.to_string());
@@ -66,7 +65,7 @@ impl Transfers {
             let (first, sent_us) = loop {
                 let sent_us = now_us();
                 self.recorder.record(
-                    match client.client.publish(&path, false, body.to_string()).await {
+                    match client.client.publish(Posting::TOPIC, false, body.to_string()).await {
                         PublishOutcome::Stored { first } => break (first, sent_us),
                         PublishOutcome::Refused { error } => HistoryEvent::Refused { op, error },
                         PublishOutcome::Unknown { error } => HistoryEvent::Unknown { op, error },

@@ -3,9 +3,10 @@
 use std::fs;
 use std::time::Duration;
 
-use serde_json::json;
+use tidings::api::NodeRemoval;
+use tidings::api::routes::RemoveNodes;
 use tidings_checker::history::HistoryEvent;
-use tidings_client::{Connection, JSON};
+use tidings_client::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
@@ -47,21 +48,19 @@ impl Nemesis {
         self.node(node).should_run = true;
         self.fault(node, "join");
         self.start_all().await?;
-        let body = replaced.map(|replaced| {
-            json!({ "nodes": [format!("n{replaced}")], "successor": format!("n{node}") })
-                .to_string()
+        let body = replaced.map(|replaced| NodeRemoval {
+            nodes: vec![format!("n{replaced}")],
+            successor: Some(format!("n{node}")),
+            dry_run: false,
         });
         while began.elapsed() < READY_TIMEOUT {
             self.check_running()?;
             let port = self.journal.address(node).port.unwrap_or_default();
             let mut client = Connection::local(port);
             let Some(body) = &body else { return Ok((node, began.elapsed())) };
-            let response = client.post("/v1/nodes/remove", JSON, body.clone()).await;
+            let response = client.call(RemoveNodes::request(body)).await;
             // A reply can be lost although the change was made.
-            let is_done = |text: &str| text.contains("is not a member");
-            if response
-                .is_ok_and(|it| it.status == 200 || is_done(&String::from_utf8_lossy(&it.body)))
-            {
+            if response.err().is_none_or(|error| error.to_string().contains("is not a member")) {
                 return Ok((node, began.elapsed()));
             }
             sleep(POLL_INTERVAL).await;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidings::api::GroupInfo;
+use tidings::api::routes::ShowGroup;
 use tidings_client::Connection;
 use tokio::time::Instant;
 
@@ -90,11 +91,6 @@ impl Nemesis {
 
     async fn dependent_group(&self) -> Option<GroupInfo> {
         let port = self.journal.address(*self.members().first()?).port?;
-        Connection::local(port)
-            .get(&format!("/v1/groups/{DEPENDENT_GROUP}"))
-            .await
-            .ok()?
-            .json()
-            .ok()
+        Connection::local(port).call(ShowGroup::request(DEPENDENT_GROUP)).await.ok()
     }
 }

@@ -1,0 +1,158 @@
+//! Dead letters, and the requests that select and change them.
+
+use std::num::NonZeroU32;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::events::{AttemptInfo, EventInfo, EventRef};
+use crate::fields::{null_as_default, present};
+
+/// A dead letter: an event that a group stopped retrying.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DeadLetterInfo {
+    pub group: String,
+    pub topic: String,
+    /// `fatal`, `attempts_exhausted`, `undecodable`, `operator`, `process_crashed`, `waited_too_long` or `wrong_topic`.
+    pub reason: String,
+    /// Text of the last error.
+    pub message: String,
+    /// Number of failed attempts.
+    pub attempts: u32,
+    /// When it became a dead letter, RFC 3339.
+    pub dead_at: String,
+    /// The event, with the payload that a redrive delivers.
+    pub event: EventInfo,
+    /// The event as published, if an operator has edited the payload.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<EventInfo>,
+    /// Attempts that this process remembers, oldest first; empty in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attempt_history: Vec<AttemptInfo>,
+}
+
+/// One page of dead letters.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DeadLetterList {
+    pub dead_letters: Vec<DeadLetterInfo>,
+    /// Number of matching dead letters after this page, as far as they were counted.
+    pub more: usize,
+    /// Not all dead letters were read, so there may be more matches than `more`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_uncounted: bool,
+    /// In a list of one group that may have another page: the `after` of that page, as `TOPIC@OFFSET`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+/// Result of discarding dead letters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct DiscardInfo {
+    /// Number of dead letters.
+    pub discarded: u32,
+    /// Only counted; nothing was changed.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Set if the work is not complete: repeat the request with this `cursor`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// Result of redriving dead letters.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RedriveInfo {
+    /// Number of dead letters.
+    pub redriven: u32,
+    /// Only counted; nothing was changed.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// Set if the work is not complete: repeat the request with this `cursor`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+}
+
+/// Selects a page of dead letters.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterQuery {
+    pub group: Option<String>,
+    pub topic: Option<String>,
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    pub reason: Option<String>,
+    /// A part of the message.
+    pub error: Option<String>,
+    /// An RFC 3339 time, or an age such as `10m`.
+    pub since: Option<String>,
+    /// An RFC 3339 time, or an age such as `10m`.
+    pub until: Option<String>,
+    /// Continues the list of one group after this dead letter: `TOPIC@OFFSET`.
+    pub after: Option<String>,
+    pub limit: Option<usize>,
+}
+
+/// The conditions that each selected dead letter meets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterConditions {
+    pub topic: Option<String>,
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    pub reason: Option<String>,
+    /// A part of the message.
+    pub error: Option<String>,
+    /// An RFC 3339 time, or an age such as `10m`.
+    pub since: Option<String>,
+    /// An RFC 3339 time, or an age such as `10m`.
+    pub until: Option<String>,
+}
+
+/// Exactly one of `all`, `events` and `where` is required.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = DeadLetterSelection))]
+#[serde(deny_unknown_fields)]
+pub struct SelectionRequest {
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub events: Vec<EventRef>,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub all: bool,
+    #[serde(rename = "where")]
+    pub conditions: Option<DeadLetterConditions>,
+    /// Only checks, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+    /// The `cursor` of the previous response.
+    pub cursor: Option<String>,
+    /// The most dead letters for this request.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub limit: Option<NonZeroU32>,
+}
+
+/// The replacement payload of a dead letter: any JSON including `null`, or any bytes.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewPayload {
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
+    pub data: Option<Box<RawValue>>,
+    pub data_base64: Option<String>,
+}
+
+/// An event that an operator gives up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct DeadLetterRequest {
+    pub topic: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub partition: u32,
+    pub offset: u64,
+    pub reason: String,
+}

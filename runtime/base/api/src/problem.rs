@@ -1,0 +1,59 @@
+//! The body of all error responses, and the explanation of their codes.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::schemas::FieldError;
+
+/// An error, as in RFC 9457.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
+pub struct Problem {
+    /// The path that explains the code.
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub title: String,
+    pub status: u16,
+    pub detail: String,
+    /// A stable code, such as `T0122`. Empty if the response does not come from a node.
+    pub code: String,
+    /// Whether and how a client may repeat the request.
+    pub retry: String,
+    #[cfg_attr(feature = "openapi", schema(nullable = false))]
+    pub help: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after_ms: Option<u64>,
+    /// The line of the request with the error, from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<u64>,
+    /// The offset from which to read, if the requested events are deleted or undone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<u64>,
+    /// The wrong fields of an event that does not match its schema.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub errors: Vec<FieldError>,
+}
+
+/// The meaning of an error code.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ErrorCodeInfo {
+    pub code: String,
+    pub status: u16,
+    pub title: String,
+    /// Whether and how a client may repeat the request.
+    pub retry: String,
+    pub help: String,
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let said = [&self.detail, &self.title].into_iter().find(|text| !text.is_empty());
+        match said {
+            Some(said) => f.write_str(said),
+            None => write!(f, "status {}", self.status),
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! The route table: the method, the path, the permission and the types of every route of a node.
+//!
+//! To add a route, add a row. The compiler then asks for a handler with these types in the gateway's `routes.rs`,
+//! and clients can send `Name::request(..)`. Run `cargo openapi`, and explain the route in `docs/http.md`.
+
+use bytes::Bytes;
+use http::Method;
+use serde_json::Value;
+
+use crate::endpoint::{Endpoint, HasBody, Permission, routes};
+#[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
+use crate::{
+    backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, events::*,
+    fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*, schemas::*,
+    services::*, state::*, topics::*,
+};
+
+// The gateway searches the table from the top, so the routes of publishers and consumers come first.
+routes! {
+    "events" {
+        /// Publish an event. The route also takes one event per line as `application/x-ndjson`, and CloudEvents 1.0 as
+        /// `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with the header
+        /// `ce-specversion` is a CloudEvent in binary mode, with any content type.
+        Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher, body EventBody<'_> => 201, json PublishedInfo;
+        /// Read a page of events, or search from the newest event back. The header `accept` can ask for
+        /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
+        ReadEvents(topic) = GET "/v1/topics/{topic}/events" for Operator, query PageQuery => 200, json EventPage;
+        /// Show how each group handled the event at an offset.
+        ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Operator,
+            query HistoryQuery => 200, json DeliveryHistoryInfo;
+        /// Find an event, and show how each group handled it.
+        ShowEvent(id) = GET "/v1/events/{id}" for Operator, query IdQuery => 200, json DeliveryHistoryInfo;
+        /// Follow an event or a key through all services. Give `id` with or without `topic`, or `key`, or `topic` and
+        /// `offset`.
+        ShowChain() = GET "/v1/chain" for Operator, query ChainQuery => 200, json ChainInfo;
+        /// Export the state for a backup. Only this version of `tidings backup` reads the format.
+        ExportState() = GET "/v1/backup/state" for Operator, query ExportStateQuery => 200, raw BINARY;
+        /// Export events for a backup. Only this version of `tidings backup` reads the format.
+        ExportEvents() = GET "/v1/backup/events" for Operator, query ExportEventsQuery => 200, raw BINARY;
+        /// Export a page of the store for a backup. Only this version of `tidings backup` reads the format.
+        ExportRows() = GET "/v1/backup/rows" for Operator, query ExportRowsQuery => 200, raw BINARY;
+        /// Export log entries for a backup. Only this version of `tidings backup` reads the format.
+        ExportEntries() = GET "/v1/backup/entries" for Operator, query ExportEntriesQuery => 200, raw BINARY;
+        /// List the next scheduled events.
+        ListScheduled() = GET "/v1/scheduled" for Operator, query ScheduledQuery => 200, json ScheduledList;
+        /// Cancel a scheduled event. An id of several topics or sources is refused.
+        CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Operator, query CancelQuery => 200, json CancelInfo;
+    }
+    "consumers" {
+        /// Wait for events of a group, which is created if it does not exist.
+        Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
+        /// Report outcomes, and extend the lease.
+        Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
+    }
+    "topics" {
+        /// List the topics.
+        ListTopics() = GET "/v1/topics" for Operator => 200, json Vec<TopicInfo>;
+        /// Create a topic. The status is 200 if the topic existed.
+        CreateTopic() = POST "/v1/topics" for Operator, body NewTopic => 200 | 201, json TopicInfo;
+        /// Show a topic.
+        ShowTopic(topic) = GET "/v1/topics/{topic}" for Operator => 200, json TopicInfo;
+        /// Change the retention of a topic. Settings that are missing stay as they are.
+        ChangeTopic(topic) = PUT "/v1/topics/{topic}" for Operator,
+            query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
+        /// Remove a topic with its events.
+        RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for Operator, query DryRunQuery => 200, json TopicInfo;
+    }
+    "groups" {
+        /// List the consumer groups.
+        ListGroups() = GET "/v1/groups" for Operator => 200, json Vec<GroupInfo>;
+        /// Show a group with its backlog.
+        ShowGroup(group) = GET "/v1/groups/{group}" for Member => 200, json GroupInfo;
+        /// Change the limits of a group. Limits that are missing stay as they are, and a lower limit deletes nothing.
+        ChangeGroup(group) = PUT "/v1/groups/{group}" for Operator, body GroupLimits => 200, json GroupInfo;
+        /// Remove a group with its positions and dead letters.
+        RemoveGroup(group) = DELETE "/v1/groups/{group}" for Operator, query RemoveGroupQuery => 200, json GroupInfo;
+        /// Stop delivery to a group.
+        PauseGroup(group) = POST "/v1/groups/{group}/pause" for Operator, body Empty => 200, json GroupInfo;
+        /// Resume delivery to a group.
+        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for Operator, body Empty => 200, json GroupInfo;
+        /// Move the position of a group on a topic.
+        Seek(group) = POST "/v1/groups/{group}/seek" for Operator, body SeekRequest => 200, json SeekInfo;
+        /// Make a group without members stop reading a topic.
+        Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for Operator,
+            query DryRunQuery => 200, json SubscriptionInfo;
+        /// Make a group forget an event type.
+        ForgetType(group) = POST "/v1/groups/{group}/forget" for Operator, body ForgetRequest => 200, json ForgetInfo;
+        /// List the events that are retried.
+        ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Operator => 200, json RetryingList;
+        /// Retry events now.
+        Retry(group) = POST "/v1/groups/{group}/retry" for Operator, body RetryRequest => 200, json RetryInfo;
+    }
+    "state" {
+        /// Show the state and the timers of a key.
+        ShowState(group) = GET "/v1/groups/{group}/state" for Member, query ReadStateQuery => 200, json KeyStateInfo;
+        /// Replace the state of a key, and keep its timers.
+        SetState(group) = PUT "/v1/groups/{group}/state" for Operator,
+            query KeyQuery, body NewState => 200, json StateEditInfo;
+        /// Remove the state and the timers of a key.
+        RemoveState(group) = DELETE "/v1/groups/{group}/state" for Operator, query KeyQuery => 200, json StateEditInfo;
+        /// List keys with their states.
+        ListStates(group) = GET "/v1/groups/{group}/state/keys" for Operator,
+            query KeyPageQuery => 200, json KeyStatePage;
+        /// List the timers that have not fired.
+        ListTimers(group) = GET "/v1/groups/{group}/state/timers" for Operator,
+            query KeyPageQuery => 200, json TimerPage;
+        /// Delete all state and dead letters of a group, and deliver all retained events again.
+        ResetState(group) = POST "/v1/groups/{group}/state/reset" for Operator,
+            body ResetRequest => 200, json ResetInfo;
+    }
+    "dead letters" {
+        /// Make an event a dead letter at once.
+        AddDeadLetter(group) = POST "/v1/groups/{group}/dead-letter" for Operator,
+            body DeadLetterRequest => 200, json DeadLetterInfo;
+        /// List the dead letters of all groups.
+        ListDeadLetters() = GET "/v1/dead" for Operator, query DeadLetterQuery => 200, json DeadLetterList;
+        /// List the dead letters of a group.
+        ListDeadLettersOfGroup(group) = GET "/v1/groups/{group}/dead" for Operator,
+            query DeadLetterQuery => 200, json DeadLetterList;
+        /// Show a dead letter.
+        ShowDeadLetter(group, topic, offset) = GET "/v1/groups/{group}/dead/{topic}/{offset}" for Operator
+            => 200, json DeadLetterInfo;
+        /// Replace the payload for the next redrive.
+        EditDeadLetter(group, topic, offset) = PUT "/v1/groups/{group}/dead/{topic}/{offset}" for Operator,
+            body NewPayload => 200, json DeadLetterInfo;
+        /// Deliver dead letters again.
+        Redrive(group) = POST "/v1/groups/{group}/dead/redrive" for Operator,
+            body SelectionRequest => 200, json RedriveInfo;
+        /// Delete dead letters.
+        Discard(group) = POST "/v1/groups/{group}/dead/discard" for Operator,
+            body SelectionRequest => 200, json DiscardInfo;
+    }
+    "services" {
+        /// List the supervision trees of this node.
+        ListServices() = GET "/v1/services" for Operator => 200, json Vec<ServiceInfo>;
+        /// Show the supervision tree of a service.
+        ShowService(group) = GET "/v1/services/{group}" for Operator => 200, json ServiceInfo;
+        /// Restart a service on all nodes and instances, and end the leases of its HTTP clients.
+        RestartService(group) = POST "/v1/services/{group}/restart" for Operator, body Empty => 200, json RestartInfo;
+        /// List the service instances.
+        ListInstances() = GET "/v1/instances" for Operator => 200, json Vec<InstanceInfo>;
+        /// List the bridges to other brokers.
+        ListBridges() = GET "/v1/bridges" for Operator => 200, json Vec<BridgeInfo>;
+    }
+    "credentials" {
+        /// List the credentials, without secrets.
+        ListCredentials() = GET "/v1/credentials" for Operator => 200, json Vec<CredentialInfo>;
+        /// Create a credential.
+        CreateCredential() = POST "/v1/credentials" for Operator, body NewCredential => 201, json IssuedCredential;
+        /// Show a credential.
+        ShowCredential(name) = GET "/v1/credentials/{name}" for Operator => 200, json CredentialInfo;
+        /// Revoke a credential.
+        RevokeCredential(name) = DELETE "/v1/credentials/{name}" for Operator => 200, json CredentialInfo;
+        /// Replace the permissions of a credential.
+        SetPermissions(name) = PUT "/v1/credentials/{name}/permissions" for Operator,
+            body NewPermissions => 200, json CredentialInfo;
+        /// Make a new secret.
+        RotateCredential(name) = POST "/v1/credentials/{name}/rotate" for Operator,
+            body RotateRequest => 200, json IssuedCredential;
+    }
+    "schemas" {
+        /// List the event types of all topics, with their schemas.
+        ListSchemas() = GET "/v1/schemas" for Operator => 200, json Vec<TopicTypesInfo>;
+        /// Show the event types of a topic, with their schemas.
+        ShowSchemas(topic) = GET "/v1/topics/{topic}/schemas" for Operator => 200, json TopicTypesInfo;
+        /// Register a JSON Schema as the newest version of the caller or of a group. A credential must be allowed to
+        /// publish to the topic, or to read it in that group.
+        RegisterSchema(topic, r#type) = PUT "/v1/topics/{topic}/schemas/{type}" for Credential,
+            query RegisterQuery, body JsonSchema => 200, json RegistrationInfo;
+        /// Remove schemas of an event type.
+        RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for Operator,
+            query RemoveSchemasQuery => 200, json RemovedSchemasInfo;
+        /// Get the AsyncAPI 3 document of the topics, types and groups.
+        DescribeEvents() = GET "/v1/asyncapi" for Operator => 200, json Value;
+    }
+    "cluster" {
+        /// Show the status of this node and of the cluster.
+        ShowStatus() = GET "/v1/status" for Operator => 200, json StatusInfo;
+        /// Stream an overview once a second, as server-sent events named `tick`. The data of each event is an
+        /// `Overview`.
+        Watch() = GET "/v1/live" for Operator => 200, raw "text/event-stream";
+        /// List the nodes.
+        ListNodes() = GET "/v1/nodes" for Operator => 200, json Vec<NodeInfo>;
+        /// Let a node finish its events and hand over.
+        DrainNode(node) = POST "/v1/nodes/{node}/drain" for Operator, body Empty => 202, json NodeChangeInfo;
+        /// Remove nodes for good.
+        RemoveNodes() = POST "/v1/nodes/remove" for Operator, body NodeRemoval => 200, json NodeChangeInfo;
+        /// Stop waiting for nodes that are lost.
+        ContinueWithout() = POST "/v1/nodes/continue-without" for Operator, body LostNodes => 200, json NodeChangeInfo;
+        /// Show the rates of the last hour.
+        ShowHistory() = GET "/v1/history" for Operator => 200, json HistoryInfo;
+        /// List the newest incidents.
+        ListIncidents() = GET "/v1/incidents" for Operator => 200, json Vec<IncidentInfo>;
+        /// Explain an error code.
+        ExplainCode(code) = GET "/v1/problems/{code}" for Operator => 200, json ErrorCodeInfo;
+        /// Get the OpenAPI document of this API.
+        DescribeApi() = GET "/v1/openapi.json" for Credential => 200, json Value;
+    }
+    // Orchestrators and load balancers send their probes without a token.
+    "monitoring" {
+        /// Fail if only a new process can help.
+        Livez() = GET "/livez" for Public => 200, raw "text/plain";
+        /// Succeed once the node has read its log.
+        Startupz() = GET "/startupz" for Public => 200, raw "text/plain";
+        /// Say whether the process accepts work.
+        Readyz() = GET "/readyz" for Public, query ReadyQuery => 200, raw "text/plain";
+        /// Get the metrics of the process.
+        Metrics() = GET "/metrics" for Operator => 200, raw "application/openmetrics-text";
+    }
+    // These files contain no data, and a browser cannot send a token with its first request.
+    "dashboard" {
+        /// Redirect to the dashboard.
+        ToDashboard() = GET "/ui" for Public => 307, raw "text/plain";
+        /// Get the page of the dashboard.
+        Dashboard() = GET "/ui/" for Public => 200, raw "text/html";
+        /// Get a file of the dashboard.
+        DashboardFile(file) = GET "/ui/{file}" for Public => 200, raw "*/*";
+    }
+}
+
+impl Route {
+    /// Whether it lies below `/v1`. Only these routes are in OpenAPI, and refuse unknown query parameters.
+    pub fn is_versioned(self) -> bool {
+        self.pattern().starts_with("/v1/")
+    }
+}
+
+impl Publish {
+    /// A request with events that are encoded already: one event as [`JSON`], or a batch as [`NDJSON`].
+    pub fn encoded(
+        topic: &str,
+        content_type: &'static str,
+        events: Bytes,
+    ) -> Request<PublishedInfo> {
+        Request::new(Route::Publish.method(), Self::path(topic)).with_body(content_type, events)
+    }
+}
