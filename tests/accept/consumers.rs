@@ -1,6 +1,6 @@
-//! Consumers in other languages, and the HTTP API as their tools see it: with TLS, and with its OpenAPI document.
+//! Consumers in other languages, and the HTTP API with TLS.
 //!
-//! The example in TypeScript needs Node.js 22.18, and the validator is `pip install openapi-spec-validator`.
+//! The example in TypeScript needs Node.js 22.18.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -232,15 +232,4 @@ fn the_api_speaks_tls_to_clients_that_trust_its_certificate() {
     node.spawn(serve(&own.1)).wait_until(secs(60), || create(&own.0).is_ok());
     assert_contains(&create(&foreign.0).unwrap_err(), "invalid peer certificate");
     assert!(node.get("/livez").is_err(), "plain HTTP must not be answered");
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn the_openapi_document_is_valid() {
-    let node = Node::started(tidings("serve"));
-    let document = node.folder.write("openapi.json", node.text("/v1/openapi.json"));
-    tool("openapi-spec-validator", "pip install openapi-spec-validator")
-        .args(["--schema", "3.1"])
-        .arg(document)
-        .text();
 }

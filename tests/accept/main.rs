@@ -46,6 +46,7 @@ mod launcher;
 mod lone_node;
 mod membership;
 mod monitoring;
+mod openapi;
 mod project;
 mod release;
 mod resources;

@@ -1,0 +1,146 @@
+"""Calls every operation at a node with the service `carts`, and checks requests and responses against the document."""
+
+import json
+import sys
+import time
+from http.client import HTTPConnection
+from urllib.parse import urlencode, urlsplit
+
+from jsonschema import Draft202012Validator
+
+
+def send(method, path, body=None):
+    connection = HTTPConnection(urlsplit(sys.argv[1]).netloc, timeout=60)
+    connection.request(method, path, None if body is None else json.dumps(body), {"content-type": "application/json"})
+    return connection.getresponse()
+
+
+document = json.load(send("GET", "/v1/openapi.json"))
+components = document["components"]
+operations = {
+    operation["operationId"]: (method.upper(), path, operation)
+    for path, methods in document["paths"].items()
+    for method, operation in methods.items()
+}
+uncalled = set(operations)
+# Clients must accept new fields, but this version must describe all its fields.
+for schema in components["schemas"].values():
+    schema.setdefault("additionalProperties", False)
+
+
+def check(value, schema):
+    Draft202012Validator({**schema, "components": components}).validate(value)
+    return value
+
+
+def call(operation_id, body=None, status=200, **parameters):
+    method, path, operation = operations[operation_id]
+    uncalled.discard(operation_id)
+    places = {parameter["name"]: parameter["in"] for parameter in operation["parameters"]}
+    query = urlencode({name: value for name, value in parameters.items() if places[name] == "query"})
+    if body is not None:
+        check(body, operation["requestBody"]["content"]["application/json"]["schema"])
+    response = send(method, f"{path.format(**parameters)}?{query}", body)
+    assert response.status == status, (operation_id, response.status, response.read())
+    described = operation["responses"][str(status)] if status < 400 else components["responses"]["Problem"]
+    media_type = response.headers["content-type"]
+    content = described["content"][media_type]
+    return check(json.load(response), content["schema"]) if media_type.endswith("json") else response
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+# Topics, schemas and events.
+order = {"type": "order.placed.v1", "data": {"cents": 950}, "headers": [["tenant", "acme"]]}
+call("createTopic", {"name": "orders"}, 201)
+call("createTopic", {"name": "orders"})
+call("changeTopic", {"age": "30d", "bytes": None, "overrun": "drop"}, topic="orders")
+call("registerSchema", {"required": ["cents"]}, topic="orders", type=order["type"])
+for key in "abcc":
+    call("publish", {**order, "id": key, "key": key}, 201, topic="orders")
+call("publish", {**order, "id": "later", "deliver_at": "1h"}, 201, topic="orders")
+assert call("publish", {**order, "data": {}}, 422, topic="orders")["errors"]
+assert call("readEvents", topic="orders")["events"]
+assert call("readEvents", topic="orders", key="a")["events"]
+call("showTopic", topic="orders")
+call("showSchemas", topic="orders")
+
+# One event is acknowledged, one is retried, and one becomes a dead letter.
+for outcome in [
+    {"outcome": "ack", "emit": [{"topic": "invoices", "type": "invoice.sent.v1", "data_base64": "AAE="}]},
+    {"outcome": "retry", "delay_ms": 3_600_000},
+    {"outcome": "dead_letter", "error": "no such customer"},
+]:
+    leased = call("lease", {"topics": ["orders"], "types": [order["type"]]}, group="billing")
+    outcome.update(topic="orders", offset=leased["events"][0]["offset"])
+    call("report", {"outcomes": [outcome]}, lease=leased["lease"])
+call("lease", {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0}, group="billing")
+wait_until(lambda: call("showGroup", group="billing")["dead_letters"])
+wait_until(lambda: call("listRetrying", group="billing")["events"])
+wait_until(lambda: len(call("showChain", id="a")["events"]) == 2)
+call("showEvent", id="a")
+call("showEventAt", topic="invoices", offset=0)
+
+# Keyed state.
+call("publish", {"type": "item.added.v1", "key": "c-1", "data": {"cart": "c-1"}}, 201, topic="items")
+wait_until(lambda: call("listStates", group="carts")["keys"])
+assert call("listTimers", group="carts")["timers"]
+call("showState", group="carts", key="c-1")
+call("setState", {"state": {"items": 2}}, group="carts", key="c-2")
+call("removeState", group="carts", key="c-2")
+call("resetState", {"dry_run": True}, group="carts")
+call("showService", group="carts")
+
+# Credentials.
+call("createCredential", {"name": "shop", "publish": ["orders"]}, 201)
+call("setPermissions", {"consume": {"shop": ["invoices"]}, "publish": [], "publish_rate": 5}, name="shop")
+call("rotateCredential", {"keep_old_ms": 60_000}, name="shop")
+call("showCredential", name="shop")
+
+# The live stream, backups, and all reads that need no parameter.
+tick = next(line for line in call("watch") if line.startswith(b"data:"))
+check(json.loads(tick.removeprefix(b"data:")), {"$ref": "#/components/schemas/Overview"})
+cluster = call("showStatus")["cluster"]
+call("exportRows", cluster=cluster)
+call("exportEntries", cluster=cluster, first=1, last=1)
+call("exportEvents", cluster=cluster, topic=1, end=1, **{"from": 0})
+call("explainCode", code="T0122")
+for operation_id in sorted(uncalled):
+    method, _, operation = operations[operation_id]
+    if method == "GET" and not any(parameter["required"] for parameter in operation["parameters"]):
+        call(operation_id)
+
+# Repairs.
+call("pauseGroup", {}, group="billing")
+call("changeGroup", {"dead_letter_bytes": "1GiB"}, group="billing")
+call("retry", {"all": True}, group="billing")
+call("addDeadLetter", {"topic": "orders", "offset": 1, "reason": "too late"}, group="billing")
+call("editDeadLetter", {"data": {"cents": 1}}, group="billing", topic="orders", offset=2)
+call("showDeadLetter", group="billing", topic="orders", offset=2)
+call("listDeadLettersOfGroup", group="billing", limit=1)
+call("redrive", {"where": {"since": "1h"}, "dry_run": True}, group="billing")
+call("discard", {"all": True}, group="billing")
+call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing")
+call("resumeGroup", {}, group="billing")
+call("restartService", {}, group="carts")
+
+# Removals. A drained node has left its groups, and a lone node has no other node to remove.
+call("cancelScheduled", id="later")
+call("revokeCredential", name="shop")
+call("removeSchemas", topic="orders", type=order["type"])
+call("removeTopic", topic="invoices")
+call("removeNodes", {"nodes": ["n2"]}, 409)
+call("continueWithout", {"nodes": ["n2"]}, 404)
+call("drainNode", {}, 202, node="n1")
+wait_until(lambda: not call("showGroup", group="billing")["members"])
+call("forgetType", {"type": order["type"]}, group="billing")
+call("unsubscribe", group="billing", topic="orders", dry_run="true")
+call("removeGroup", group="billing")
+
+assert not uncalled, f"call {sorted(uncalled)} in {__file__}"
+print(f"{len(operations)} operations match the document")
