@@ -228,6 +228,24 @@ fn architecture_names_what_exists() {
     tell(&format!("architecture: {} paths", paths.len()), &wrong);
 }
 
+/// The pages of the crates explain designs by linking to files, so a file that moves must take its links along.
+#[test]
+fn crate_pages_link_to_what_exists() {
+    let (mut wrong, mut n_links) = (Vec::new(), 0);
+    let pages = crate_folders().into_iter().map(|folder| root().join(folder).join("README.md"));
+    for page in pages.filter(|page| page.exists()).chain([root().join("ARCHITECTURE.md")]) {
+        let name = from_root(&page);
+        for rest in read(&name).split("](").skip(1).filter(|rest| !rest.starts_with("http")) {
+            let target = rest.split([')', '#']).next().unwrap_or_default();
+            n_links += 1;
+            if !page.with_file_name(target).exists() {
+                wrong.push(format!("{name} links to {target}, which does not exist"));
+            }
+        }
+    }
+    tell(&format!("pages of crates: {n_links} links"), &wrong);
+}
+
 /// The service in the README must be the program that is compiled and tested.
 #[test]
 fn readme_shows_the_welcome_service() {
