@@ -159,6 +159,7 @@ fn is_local(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue, Method};
+    use tidings_api::routes::Route;
 
     use super::*;
 

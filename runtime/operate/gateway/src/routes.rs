@@ -217,6 +217,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::limits;
 
     /// Every route has its own label: each pattern is turned into a path and looked up.
     #[test]

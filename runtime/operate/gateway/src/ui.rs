@@ -3,7 +3,7 @@
 //! The files contain no data, so they need no token. The page asks for the token and reads `/v1`
 //! like any other client.
 
-use std::hash::DefaultHasher;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;
 use std::sync::LazyLock;
 

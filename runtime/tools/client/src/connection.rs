@@ -292,6 +292,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::JSON;
 
     const CREATED: &[u8] = b"HTTP/1.1 201 Created\r\ncontent-length: 1\r\n\r\n7";
 

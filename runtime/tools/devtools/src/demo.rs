@@ -26,6 +26,7 @@ use tidings_config::config::Config;
 use tidings_config::load;
 use tidings_config::load::Loaded;
 use tidings_config::origin::Origin;
+use tidings_config::quantity::parse_duration;
 
 use crate::demo::report::{DemoCounts, DemoReport, Place};
 use crate::demo::story::Story;

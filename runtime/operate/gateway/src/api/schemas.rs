@@ -15,7 +15,7 @@ use tidings_types::limits::SCHEMA_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
-use crate::api::{Api, ApiResult, Call, json, ok};
+use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::{Action, Caller};
 use crate::error_codes;
 use crate::event_request::json_problem;
