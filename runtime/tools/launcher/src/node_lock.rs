@@ -40,8 +40,9 @@ fn state_by_ps(pid: Pid) -> Option<char> {
 mod tests {
     use super::*;
 
-    /// The way of macOS also works on Linux, where it is tested if `ps` is installed.
+    /// The way of macOS also works on Linux.
     #[test]
+    #[ignore = "needs ps"]
     fn suspended_process_is_recognized_in_both_ways() {
         use rustix::process::{Signal, WaitOptions, kill_process, waitpid};
 
@@ -54,10 +55,9 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((before.0, after.0), (false, true));
-        if Command::new("ps").output().is_ok() {
-            assert!(before.1.is_some_and(|state| state != 'T'), "{before:?}");
-            assert_eq!(after.1, Some('T'));
-        }
+        Command::new("ps").output().expect("`ps` is installed; Debian has it in procps");
+        assert!(before.1.is_some_and(|state| state != 'T'), "{before:?}");
+        assert_eq!(after.1, Some('T'));
     }
 
     /// A file that is left from an earlier run must not lead to a signal for another process.
