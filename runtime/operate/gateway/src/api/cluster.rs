@@ -6,7 +6,8 @@ use tidings_api::routes::{
     Watch,
 };
 use tidings_api::{
-    HistoryInfo, IncidentInfo, InstanceInfo, LostNodes, NodeChangeInfo, NodeInfo, NodeRemoval,
+    Empty, HistoryInfo, IncidentInfo, InstanceInfo, LostNodes, NodeChangeInfo, NodeInfo,
+    NodeRemoval,
 };
 use tidings_types::id::NodeId;
 
@@ -33,7 +34,7 @@ pub(crate) async fn nodes(api: Api, _: Call<ListNodes>) -> ApiResult<Vec<NodeInf
 
 pub(crate) async fn drain(api: Api, call: Call<DrainNode>) -> ApiResult<NodeChangeInfo> {
     let node = call.path.node.parse().map_err(|why| Problem::new(error_codes::BAD_PATH, why))?;
-    api.read_json(call.request).await?;
+    let Empty {} = api.read_json(call.request).await?;
     api.admin().drain_node(node).await?;
     let started = NodeChangeInfo { nodes: vec![node.to_string()], done: "draining".into() };
     json(StatusCode::ACCEPTED, &started)

@@ -6,8 +6,9 @@ use tidings_api::routes::{
     ResumeGroup, Retry, Seek, ShowGroup, Unsubscribe,
 };
 use tidings_api::{
-    DeadLetterInfo, DeadLetterRequest, ForgetInfo, ForgetRequest, GroupInfo, RemoveGroupQuery,
-    RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest, SubscriptionInfo,
+    DeadLetterInfo, DeadLetterRequest, Empty, ForgetInfo, ForgetRequest, GroupInfo,
+    RemoveGroupQuery, RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest,
+    SubscriptionInfo,
 };
 use tidings_types::offset::{EventPosition, Offset};
 
@@ -54,13 +55,13 @@ pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<
 
 pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
     let name = group(call.path.group)?;
-    api.read_json(call.request).await?;
+    let Empty {} = api.read_json(call.request).await?;
     ok(&api.admin().pause(&name).await?)
 }
 
 pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
     let name = group(call.path.group)?;
-    api.read_json(call.request).await?;
+    let Empty {} = api.read_json(call.request).await?;
     ok(&api.admin().resume(&name).await?)
 }
 

@@ -1,7 +1,7 @@
 //! `/v1/services`: the supervision trees of services.
 
 use tidings_api::routes::{ListServices, RestartService, ShowService};
-use tidings_api::{RestartInfo, ServiceInfo};
+use tidings_api::{Empty, RestartInfo, ServiceInfo};
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::params::group;
@@ -18,6 +18,6 @@ pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<Service
 
 pub(crate) async fn restart(api: Api, call: Call<RestartService>) -> ApiResult<RestartInfo> {
     let name = group(call.path.group)?;
-    api.read_json(call.request).await?;
+    let Empty {} = api.read_json(call.request).await?;
     ok(&api.admin().restart_service(&name).await?)
 }

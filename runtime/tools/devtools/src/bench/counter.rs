@@ -61,7 +61,7 @@ pub(super) async fn check_sum(
 }
 
 /// The sum of the states that the service has for these keys. Fails if a state cannot be read.
-pub async fn sum_counters<S: Stateful<State = u64>>(
+pub async fn sum_counters<S: Service + Stateful<State = u64>>(
     publisher: &Publisher,
     keys: impl IntoIterator<Item = u64>,
 ) -> Result<u64, CliError> {
