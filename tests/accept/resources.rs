@@ -58,7 +58,7 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
 
     node.limit_files(FILES_MAX);
     node.node.wait_until_ready();
-    // The log tries again once a second, and the refusal tells clients to repeat their request.
+    // A node can be ready a moment before it takes events again. Its refusal tells clients to repeat.
     becomes(TIMEOUT, 201, || client.publish("again", 0).unwrap().0);
     node.order(&mut client, "nothing");
     assert!(!node.log().contains("damage") && !node.log().contains("disk full"));
