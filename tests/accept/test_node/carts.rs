@@ -9,7 +9,7 @@ struct Added {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Cart {
+pub(crate) struct Cart {
     items: u64,
 }
 
