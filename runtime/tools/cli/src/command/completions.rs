@@ -38,7 +38,7 @@ fn without_hidden(command: Command) -> Command {
     let keep = |text: &str| -> &'static str { text.to_owned().leak() };
     Command::new(keep(command.get_name()))
         .version(command.get_version().map(keep))
-        .about(command.get_about().unwrap_or_default())
+        .about(command.get_about().cloned().unwrap_or_default())
         .args(command.get_arguments())
         .subcommands(command.get_subcommands().filter(|it| !it.is_hide_set()))
 }
