@@ -266,6 +266,7 @@ fn schema_check_finds_another_version_key_or_topic() {
 #[test]
 fn a_file_waits_for_the_publish_rate_of_its_credential() {
     let node = serve();
+    node.run("topic create t");
     node.folder.write("token", node.printed("credential create c --publish t --publish-rate 800"));
     node.folder.write("events", "{\"type\":\"a.v1\",\"data\":1}\n".repeat(2_001));
     let mut publish = node.command("--token-file token publish t --file events -o json");
