@@ -24,7 +24,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowTopic>) -> ApiResult<TopicInfo
 
 pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<TopicInfo> {
     let NewTopic { name } = api.read_json(call.request).await?;
-    let name: TopicName = field(error_codes::WRONG_SHAPE, "name", name)?;
+    let name: TopicName = field(error_codes::WRONG_SHAPE, "topic", name)?;
     let is_new = api.admin().create_topic(name.clone()).await?;
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     json(status, &api.admin().topic(&name).await?)
