@@ -129,18 +129,18 @@ call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing
 call("resumeGroup", {}, group="billing")
 call("restartService", {}, group="carts")
 
-# Removals. A drained node has left its groups, and a lone node has no other node to remove.
+# Removals. A lone node has no other node to remove, and it leaves a group 10 s after the last lease.
 call("cancelScheduled", id="later")
 call("revokeCredential", name="shop")
 call("removeSchemas", topic="orders", type=order["type"])
 call("removeTopic", topic="invoices")
 call("removeNodes", {"nodes": ["n2"]}, 409)
 call("continueWithout", {"nodes": ["n2"]}, 404)
-call("drainNode", {}, 202, node="n1")
 wait_until(lambda: not call("showGroup", group="billing")["members"])
 call("forgetType", {"type": order["type"]}, group="billing")
 call("unsubscribe", group="billing", topic="orders", dry_run="true")
 call("removeGroup", group="billing")
+call("drainNode", {}, 202, node="n1")
 
 assert not uncalled, f"call {sorted(uncalled)} in {__file__}"
 print(f"{len(operations)} operations match the document")
