@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
 const LAYERS: [(&str, &str); 25] = [
@@ -187,6 +188,23 @@ fn crates_use_only_those_below() {
         }
     }
     tell(&format!("crates: {}, {n_uses} uses, all downwards", crate_folders().len()), &wrong);
+}
+
+/// The two commands of the README share one build only if the tests enable no further feature of its crates.
+#[test]
+fn tests_reuse_the_build_of_the_demo() {
+    let crates_with_features = |edges: &str| -> BTreeSet<String> {
+        let mut tree = Command::new(env!("CARGO"));
+        tree.args(["tree", "--locked", "--prefix=none", "--format={p} [{f}]", "--edges", edges]);
+        let output = tree.current_dir(root()).output().expect("cargo runs this test");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let text = String::from_utf8_lossy(&output.stdout);
+        text.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+    };
+    let [demo, tests] = ["normal,build", "normal,build,dev"].map(crates_with_features);
+    let advice = "gets more features in tests; enable them in the root package too";
+    let wrong: Vec<_> = demo.difference(&tests).map(|it| format!("{it} {advice}")).collect();
+    tell(&format!("features: {} crates are built once", demo.len()), &wrong);
 }
 
 /// The first line of a file must say what it is for.

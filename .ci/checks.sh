@@ -1,0 +1,38 @@
+# The parts that `.ci/run` and `.ci/full` share. Source it in the root of the checkout to use their tools yourself.
+
+export TEST_TOOLS="${CARGO_TARGET_DIR:-$PWD/target}/tools"
+export PATH="$TEST_TOOLS/bin:$TEST_TOOLS/python/bin:$TEST_TOOLS/js/node_modules/.bin:$PATH"
+export NODE_PATH="$TEST_TOOLS/js/node_modules"
+failures=()
+
+# Runs a command, and remembers its failure. Later checks run all the same.
+check() {
+    printf '\n== %s (at %d s)\n' "$*" "$SECONDS"
+    "$@" || failures+=("$*")
+}
+
+# Ends the script, with an error if a check has failed.
+finish() {
+    printf '\n== done (at %d s)\n' "$SECONDS"
+    for failure in "${failures[@]}"; do echo "failed: $failure"; done
+    exit $((${#failures[@]} > 0))
+}
+
+# Simulates a range of seeds for each size of a cluster. Further arguments are for cargo.
+simulate() {
+    for nodes in 1 3 5; do
+        cargo run --locked --quiet "${@:2}" --bin tidings-sim -- run --nodes "$nodes" --seeds "$1" || return
+    done
+}
+
+# Tries every interleaving of the threads that share memory. The flag reaches all crates, so it gets its own folder.
+loom() {
+    CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-target}/loom" RUSTFLAGS="--cfg tidings_loom" \
+        cargo test --locked --quiet --release --package tidings-types --lib sync -- --nocapture
+}
+
+# Packages the crates that are published.
+package() {
+    mapfile -t packages < <(git grep -l '^publish = true' -- '*/Cargo.toml' | xargs grep -hm1 '^name = ' | cut -d'"' -f2)
+    cargo package --locked --quiet --no-verify --allow-dirty "${packages[@]/#/--package=}"
+}
