@@ -171,51 +171,6 @@ fn an_event_that_an_operator_gave_up_is_never_called_handled() {
     });
 }
 
-/// Enter comes at once, before the node has said which kind of name the text is.
-#[test]
-#[ignore = "acceptance"]
-fn enter_on_a_key_opens_its_events() {
-    with_demo(|browser, demo| {
-        let search = |browser: &mut Browser, text: &str| {
-            browser.open(&demo.page("/cluster"), WIDE);
-            browser.wait_for_text("Workers by node");
-            browser.press(&["/"]);
-            browser.fill("dialog input", text);
-            browser.press(&["Enter"]);
-        };
-        demo.printed("topic create parcels");
-        // One key looks like an id, one is a part of other names, and one needs escaping.
-        for key in [USER, "s", "Shop/7 #ä%"] {
-            publish(demo, "parcels", "parcel.booked.v1", key, "{}");
-            let id = publish(demo, "users", "user.seen.v1", key, "{}");
-            publish(demo, "parcels", "parcel.other.v1", "other", &json!({ "of": key }).to_string());
-            search(browser, key);
-            browser.wait_for_text("2 events, newest first");
-            assert_eq!(field(browser, "h1", "textContent"), format!("Key {key}"));
-            browser.picture("key");
-            search(browser, &id);
-            browser.wait_for("document.querySelector('h1').textContent === 'user.seen.v1'");
-        }
-        // A key that the dialog has not found is taken for an id at first.
-        browser.open(&demo.page(&format!("/events/{USER}")), WIDE);
-        browser.wait_for_text("2 events, newest first");
-        search(browser, &USER.replace('a', "b"));
-        browser.wait_for_text("This event was not found.");
-    });
-}
-
-#[test]
-#[ignore = "acceptance"]
-fn lines_never_run_through_boxes() {
-    with_demo(|browser, demo| {
-        browser.open(&demo.page("/cluster"), WIDE);
-        browser.wait_for_text("Workers by node");
-        let check = include_str!("map-geometry.js").trim_end().trim_end_matches(';');
-        let wrong = browser.evaluate(&format!("import('./layout.js').then({check}\n)"));
-        assert_eq!(wrong, json!([]));
-    });
-}
-
 /// Adds two problems of kinds that do not exist to each tick.
 const NEW_PROBLEMS: &str = "import('./store.js').then(({ state }) => {
     const problems = [
@@ -269,4 +224,59 @@ fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
             browser.picture(&format!("types-{size}"));
         }
     });
+}
+
+mod slow {
+    use super::*;
+
+    /// Enter comes at once, before the node has said which kind of name the text is.
+    #[test]
+    #[ignore = "slow"]
+    fn enter_on_a_key_opens_its_events() {
+        with_demo(|browser, demo| {
+            let search = |browser: &mut Browser, text: &str| {
+                browser.open(&demo.page("/cluster"), WIDE);
+                browser.wait_for_text("Workers by node");
+                browser.press(&["/"]);
+                browser.fill("dialog input", text);
+                browser.press(&["Enter"]);
+            };
+            demo.printed("topic create parcels");
+            // One key looks like an id, one is a part of other names, and one needs escaping.
+            for key in [USER, "s", "Shop/7 #ä%"] {
+                publish(demo, "parcels", "parcel.booked.v1", key, "{}");
+                let id = publish(demo, "users", "user.seen.v1", key, "{}");
+                publish(
+                    demo,
+                    "parcels",
+                    "parcel.other.v1",
+                    "other",
+                    &json!({ "of": key }).to_string(),
+                );
+                search(browser, key);
+                browser.wait_for_text("2 events, newest first");
+                assert_eq!(field(browser, "h1", "textContent"), format!("Key {key}"));
+                browser.picture("key");
+                search(browser, &id);
+                browser.wait_for("document.querySelector('h1').textContent === 'user.seen.v1'");
+            }
+            // A key that the dialog has not found is taken for an id at first.
+            browser.open(&demo.page(&format!("/events/{USER}")), WIDE);
+            browser.wait_for_text("2 events, newest first");
+            search(browser, &USER.replace('a', "b"));
+            browser.wait_for_text("This event was not found.");
+        });
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn lines_never_run_through_boxes() {
+        with_demo(|browser, demo| {
+            browser.open(&demo.page("/cluster"), WIDE);
+            browser.wait_for_text("Workers by node");
+            let check = include_str!("map-geometry.js").trim_end().trim_end_matches(';');
+            let wrong = browser.evaluate(&format!("import('./layout.js').then({check}\n)"));
+            assert_eq!(wrong, json!([]));
+        });
+    }
 }

@@ -45,21 +45,17 @@ fn assert_fails(report: &Value, words: &[&str]) {
     assert!(failures.iter().any(has_words), "{report:#}");
 }
 
-/// After a failed event, later events of its key in the same batch come again although they
-/// succeeded. The batches also contain events without a handler, and two streams have different
-/// keys with equal numbers. Another service replays at each start.
+/// Events that a service emits to its own topic are settled too. They must not hide the events that
+/// were in flight at a kill.
 #[test]
 #[ignore = "acceptance"]
-fn batches_with_retries_pass() {
-    let file = [
-        publish("parcel.booked.v1", 150, GOOD) + "keys = 3\n",
-        publish("parcel.weighed.v1", 50, GOOD) + "keys = 3\n",
-        publish("parcel.booked.v1", 50, GOOD) + "keys = 3\nkey = 'other-{key}'\n",
-    ];
-    let report = verify("batches", &file.concat(), "--for 4s --kill-every 2s");
+fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
+    let file = publish("parcel.booked.v1", 20, GOOD);
+    let report = verify("billing", &file, "--for 8s --kill-every 3s --pause-every 3s");
     assert_eq!(report["verdict"], "pass", "{report:#}");
-    assert_eq!(report["replaying_groups"][0], "cache");
-    assert!(0 < report["failed_attempts"].as_u64().unwrap(), "{report:#}");
+    let of = |figure: &str| report[figure].as_u64().unwrap();
+    assert!(0 < of("duplicates") && 0 < of("failed_attempts"), "{report:#}");
+    assert!(of("duplicates_bound") < of("acknowledged") / 2, "it bounds nothing: {report:#}");
 }
 
 #[test]
@@ -122,19 +118,6 @@ fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run
 mod slow {
     use super::*;
 
-    /// Events that a service emits to its own topic are settled too. They must not hide the events that
-    /// were in flight at a kill.
-    #[test]
-    #[ignore = "slow"]
-    fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
-        let file = publish("parcel.booked.v1", 20, GOOD);
-        let report = verify("billing", &file, "--for 8s --kill-every 3s --pause-every 3s");
-        assert_eq!(report["verdict"], "pass", "{report:#}");
-        let of = |figure: &str| report[figure].as_u64().unwrap();
-        assert!(0 < of("duplicates") && 0 < of("failed_attempts"), "{report:#}");
-        assert!(of("duplicates_bound") < of("acknowledged") / 2, "it bounds nothing: {report:#}");
-    }
-
     /// The other type is handled, and shares batches with the misspelled type.
     #[test]
     #[ignore = "slow"]
@@ -190,5 +173,22 @@ mod slow {
                 "{deploy}: {text}"
             );
         }
+    }
+
+    /// After a failed event, later events of its key in the same batch come again although they
+    /// succeeded. The batches also contain events without a handler, and two streams have different
+    /// keys with equal numbers. Another service replays at each start.
+    #[test]
+    #[ignore = "slow"]
+    fn batches_with_retries_pass() {
+        let file = [
+            publish("parcel.booked.v1", 150, GOOD) + "keys = 3\n",
+            publish("parcel.weighed.v1", 50, GOOD) + "keys = 3\n",
+            publish("parcel.booked.v1", 50, GOOD) + "keys = 3\nkey = 'other-{key}'\n",
+        ];
+        let report = verify("batches", &file.concat(), "--for 4s --kill-every 2s");
+        assert_eq!(report["verdict"], "pass", "{report:#}");
+        assert_eq!(report["replaying_groups"][0], "cache");
+        assert!(0 < report["failed_attempts"].as_u64().unwrap(), "{report:#}");
     }
 }
