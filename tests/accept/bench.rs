@@ -13,6 +13,8 @@ fn e2e(flags: &str) -> Command {
 fn result(flags: &str) -> Value {
     let ended = e2e(&format!("{flags} -o json")).current_dir(Folder::new().path()).exits_with(0);
     assert!(!ended.stderr.contains("attempt failed"), "{ended:?}");
+    let has_warned = ended.stderr.contains("cargo run --release");
+    assert_eq!(ended.json()["optimized"], !has_warned, "{ended:?}");
     ended.json()
 }
 
