@@ -129,7 +129,7 @@ call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing
 call("resumeGroup", {}, group="billing")
 call("restartService", {}, group="carts")
 
-# Removals. A lone node has no other node to remove, and it leaves a group 10 s after the last lease.
+# Removals. A lone node has no other node to remove, and it leaves a group soon after the last lease.
 call("cancelScheduled", id="later")
 call("revokeCredential", name="shop")
 call("removeSchemas", topic="orders", type=order["type"])
