@@ -160,13 +160,13 @@ fn must_succeed(result: Result<(), Stop>) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
+mod slow {
     use super::*;
 
     /// No acknowledged data may be lost, whichever disk call is the last one. This test tries some
     /// calls; the command `crash` tries all of them.
     #[test]
-    #[ignore = "takes seconds"]
+    #[ignore = "slow"]
     fn crash_at_every_call_loses_nothing_acknowledged() {
         let summary = run(Args { every: 47, ..Args::default() });
         println!("{summary}");

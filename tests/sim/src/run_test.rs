@@ -1,4 +1,4 @@
-//! Runs seeds that have found bugs, and checks that a seed repeats a run exactly.
+//! Runs seeds that have found bugs.
 
 mod slow;
 
@@ -38,28 +38,4 @@ fn tenant_limit_counts_the_events_of_a_draining_member() {
 fn cluster_elects_a_leader_after_a_tail_cut_during_its_growth() {
     let stats = run_all(1, 410_441_209..410_441_210);
     assert!(stats.tail_cuts > 0 && stats.leaderships > 1, "{stats:?}");
-}
-
-/// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
-/// reproduced. Another seed must give another run.
-#[test]
-#[ignore = "takes seconds"]
-fn seed_repeats_a_run() {
-    let sizes: &[usize] = if cfg!(debug_assertions) { &[1] } else { &[1, 3, 5] };
-    for &n_nodes in sizes {
-        let mut hashes = Vec::new();
-        for seed in [7, 8, 9] {
-            let once = run(Plan::random(n_nodes, seed).traced());
-            let again = run(Plan::random(n_nodes, seed).traced());
-            assert!(once.trace.len() > 10_000, "the trace has text");
-            assert!(once.trace == again.trace, "{n_nodes} nodes, seed {seed}: traces differ");
-            assert!(once.history == again.history, "{n_nodes} nodes, seed {seed}");
-            assert_eq!((once.hash, once.stats), (again.hash, again.stats));
-            // Writing a trace must not change the run.
-            assert_eq!(run(Plan::random(n_nodes, seed)).hash, once.hash);
-            hashes.push(once.hash);
-        }
-        hashes.dedup();
-        assert_eq!(hashes.len(), 3);
-    }
 }

@@ -3,6 +3,8 @@
 mod faults;
 
 use super::run_all;
+use crate::plan::Plan;
+use crate::run::run;
 
 /// Random faults must not violate any invariant, and must leave enough acknowledged events to
 /// check.
@@ -75,4 +77,27 @@ fn every_situation_occurs() {
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");
+}
+
+/// A seed must repeat a run exactly, including trace and history; otherwise a failure could not be
+/// reproduced. Another seed must give another run.
+#[test]
+#[ignore = "slow"]
+fn seed_repeats_a_run() {
+    for n_nodes in [1, 3, 5] {
+        let mut hashes = Vec::new();
+        for seed in [7, 8, 9] {
+            let once = run(Plan::random(n_nodes, seed).traced());
+            let again = run(Plan::random(n_nodes, seed).traced());
+            assert!(once.trace.len() > 10_000, "the trace has text");
+            assert!(once.trace == again.trace, "{n_nodes} nodes, seed {seed}: traces differ");
+            assert!(once.history == again.history, "{n_nodes} nodes, seed {seed}");
+            assert_eq!((once.hash, once.stats), (again.hash, again.stats));
+            // Writing a trace must not change the run.
+            assert_eq!(run(Plan::random(n_nodes, seed)).hash, once.hash);
+            hashes.push(once.hash);
+        }
+        hashes.dedup();
+        assert_eq!(hashes.len(), 3);
+    }
 }

@@ -48,44 +48,6 @@ fn memory_that_another_group_frees_is_used() {
     world.finish();
 }
 
-/// Events behind a key in back-off must not exceed their limit, and the pause must be reported.
-/// Until then other keys must not be affected. Half of all events have one key, which always fails.
-#[test]
-#[ignore = "takes seconds"]
-fn blocked_events_are_limited() {
-    const N_TRACKED_MAX: u64 = 10_000;
-    const PAYLOAD_BYTES: usize = 200_000;
-    let mut world = World::new(7, 2);
-    (world.fail_percent, world.is_strict) = (0, false);
-    world.set_pools(PAYLOAD_BYTES, 3 * N_TRACKED_MAX as usize);
-    world.lead();
-    world.poison = Some(key_hash(b"k-1", ""));
-    let begin_ms = world.now_ms;
-    publish(&mut world, 4 * N_TRACKED_MAX, 1);
-    world.run(|world| begin_ms + 30_000 < world.now_ms);
-    for &group in &world.groups {
-        let backlog = world.dispatcher.backlog(group).unwrap();
-        assert!(
-            (N_TRACKED_MAX / 2..=N_TRACKED_MAX * 3 / 2).contains(&backlog.n_events),
-            "{backlog:?}"
-        );
-        assert!(backlog.payload_bytes < PAYLOAD_BYTES as u64 / 8, "{backlog:?}");
-        assert_eq!(
-            (backlog.keys[0].key.as_str(), &backlog.keys[0].reason),
-            ("k-1", &WaitReason::Retry)
-        );
-        let paused = Notice::Paused { group, reason: PauseReason::TooManyBlocked };
-        assert!(world.notices.contains(&paused));
-        let subscription =
-            world.state.groups().find(|view| view.id == group).unwrap().subscriptions[0];
-        let n_others = subscription.n_acked_above + subscription.floor.get();
-        assert!(N_TRACKED_MAX / 2 < n_others, "{subscription:?}");
-    }
-    world.finish();
-    let resumed = Notice::Resumed { group: world.groups[0], reason: PauseReason::TooManyBlocked };
-    assert!(world.notices.contains(&resumed));
-}
-
 /// When no dead letter can be added, only the failing keys may wait, and nothing may be lost. They
 /// must continue once there is quota. 40 % of the events become dead letters. At the end they are
 /// redriven.
@@ -198,5 +160,44 @@ mod slow {
             assert_eq!(observed.n_in_flight + observed.n_uncommitted, GROUP_IN_FLIGHT_EVENTS_MAX);
         }
         world.finish();
+    }
+
+    /// Events behind a key in back-off must not exceed their limit, and the pause must be reported.
+    /// Until then other keys must not be affected. Half of all events have one key, which always fails.
+    #[test]
+    #[ignore = "slow"]
+    fn blocked_events_are_limited() {
+        const N_TRACKED_MAX: u64 = 10_000;
+        const PAYLOAD_BYTES: usize = 200_000;
+        let mut world = World::new(7, 2);
+        (world.fail_percent, world.is_strict) = (0, false);
+        world.set_pools(PAYLOAD_BYTES, 3 * N_TRACKED_MAX as usize);
+        world.lead();
+        world.poison = Some(key_hash(b"k-1", ""));
+        let begin_ms = world.now_ms;
+        publish(&mut world, 4 * N_TRACKED_MAX, 1);
+        world.run(|world| begin_ms + 30_000 < world.now_ms);
+        for &group in &world.groups {
+            let backlog = world.dispatcher.backlog(group).unwrap();
+            assert!(
+                (N_TRACKED_MAX / 2..=N_TRACKED_MAX * 3 / 2).contains(&backlog.n_events),
+                "{backlog:?}"
+            );
+            assert!(backlog.payload_bytes < PAYLOAD_BYTES as u64 / 8, "{backlog:?}");
+            assert_eq!(
+                (backlog.keys[0].key.as_str(), &backlog.keys[0].reason),
+                ("k-1", &WaitReason::Retry)
+            );
+            let paused = Notice::Paused { group, reason: PauseReason::TooManyBlocked };
+            assert!(world.notices.contains(&paused));
+            let subscription =
+                world.state.groups().find(|view| view.id == group).unwrap().subscriptions[0];
+            let n_others = subscription.n_acked_above + subscription.floor.get();
+            assert!(N_TRACKED_MAX / 2 < n_others, "{subscription:?}");
+        }
+        world.finish();
+        let resumed =
+            Notice::Resumed { group: world.groups[0], reason: PauseReason::TooManyBlocked };
+        assert!(world.notices.contains(&resumed));
     }
 }

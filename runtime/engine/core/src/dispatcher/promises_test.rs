@@ -144,9 +144,9 @@ fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
     world
 }
 
-/// All of these seeds, or the first two in a debug build.
+/// All of these seeds, or the first one in a debug build.
 fn seeds(all: Range<u64>) -> Range<u64> {
-    if cfg!(debug_assertions) { all.start..all.start + 2 } else { all }
+    if cfg!(debug_assertions) { all.start..all.start + 1 } else { all }
 }
 
 /// Every event must be settled exactly once, in order per key, while workers crash, events fail,

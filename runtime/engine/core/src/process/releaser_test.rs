@@ -159,27 +159,6 @@ fn overdue_events_keep_their_order_across_topics() {
     leader.assert_empty();
 }
 
-/// The backlog is due earlier, and needs five commands. An event that fills a command comes with the second one.
-#[test]
-#[ignore = "takes seconds"]
-fn due_events_take_turns_between_topics() {
-    let (small, large) = ((5 * SCHEDULED_STEP_EVENTS, 0), (5, 1_000_000));
-    for ((n_events, n_bytes), other_bytes, n_steps) in
-        [(small, 0, 1), (small, 1_040_000, 2), (large, 1_000_000, 2)]
-    {
-        let mut leader = Leader::new();
-        let backlog: Vec<_> = (0..n_events).map(|number| number.to_string()).collect();
-        backlog.iter().for_each(|id| leader.schedule_with(A, id, 0, &vec![0; n_bytes]));
-        leader.schedule_with(B, "other", 1, &vec![0; other_bytes]);
-        leader.wall_ms = 1;
-        (0..n_steps).for_each(|_| drop(leader.step()));
-        assert_eq!(leader.appended.pop().unwrap(), "other");
-        leader.run_at(1);
-        assert_eq!(leader.appended, backlog);
-        leader.assert_empty();
-    }
-}
-
 /// A new leader reads once to find the next event, and not at all if there is none.
 #[test]
 fn store_is_not_read_until_an_event_is_due() {
@@ -336,4 +315,29 @@ fn failed_read_fails_cancellations_and_is_repeated_after_a_pause() {
     assert!(leader.read().is_none());
     leader.run_at(1_000);
     assert_eq!(leader.appended, ["e"]);
+}
+
+mod slow {
+    use super::*;
+
+    /// The backlog is due earlier, and needs five commands. An event that fills a command comes with the second one.
+    #[test]
+    #[ignore = "slow"]
+    fn due_events_take_turns_between_topics() {
+        let (small, large) = ((5 * SCHEDULED_STEP_EVENTS, 0), (5, 1_000_000));
+        for ((n_events, n_bytes), other_bytes, n_steps) in
+            [(small, 0, 1), (small, 1_040_000, 2), (large, 1_000_000, 2)]
+        {
+            let mut leader = Leader::new();
+            let backlog: Vec<_> = (0..n_events).map(|number| number.to_string()).collect();
+            backlog.iter().for_each(|id| leader.schedule_with(A, id, 0, &vec![0; n_bytes]));
+            leader.schedule_with(B, "other", 1, &vec![0; other_bytes]);
+            leader.wall_ms = 1;
+            (0..n_steps).for_each(|_| drop(leader.step()));
+            assert_eq!(leader.appended.pop().unwrap(), "other");
+            leader.run_at(1);
+            assert_eq!(leader.appended, backlog);
+            leader.assert_empty();
+        }
+    }
 }

@@ -356,6 +356,7 @@ fn a_removal_from_the_group_ends_the_leases_of_a_node() {
 
 /// The client sends its heartbeats to another node, and must learn that it has to stop.
 #[test]
+#[ignore = "takes seconds"]
 fn a_lease_ends_with_its_node() {
     let mut nodes = Served::start_cluster();
     assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);

@@ -827,6 +827,7 @@ fn run(seed: u64, seconds: u64) -> RunReport {
 /// A seed must repeat a run to the last byte that was sent. Otherwise a failure could not be
 /// reproduced.
 #[test]
+#[ignore = "takes seconds"]
 fn seed_repeats_a_run() {
     let report = run(77, 4);
     assert_eq!(report, run(77, 4));

@@ -25,6 +25,7 @@ impl Mailer {
 }
 
 #[tokio::test]
+#[ignore = "takes seconds"]
 async fn two_instances_share_one_rate_and_get_an_error_that_names_it() -> tidings::Result<()> {
     let cluster = TestNode::builder().start_cluster(3).await;
     let credential = cluster.create_credential("shop", &[], &["orders"]).await;

@@ -71,67 +71,6 @@ async fn start_cluster(journal: &Journal) -> TestCluster {
     cluster
 }
 
-/// The clock of the leader or of a follower jumps, before or after the events are emitted.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn one_wrong_clock_of_three_moves_no_event() {
-    let mut seen = Vec::new();
-    for by_ms in [HOUR_MS, -HOUR_MS] {
-        for (leads, jumps_first) in [(true, true), (true, false), (false, true)] {
-            let journal = Journal::default();
-            let cluster = start_cluster(&journal).await;
-            let leader = cluster.leader().await;
-            let wrong = cluster.node(if leads { leader } else { leader % 3 + 1 });
-            wrong.set_wall_clock(if jumps_first { by_ms } else { 0 });
-            let due = give_first_doses(wrong).await;
-            wrong.set_wall_clock(if jumps_first { 0 } else { by_ms });
-            seen.push(second_doses_around(due, &journal).await);
-        }
-    }
-    assert_eq!(seen, [(0, PATIENTS); 6]);
-}
-
-/// A node starts with a wrong clock, and then one of the others fails, so that two clocks remain.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn clock_that_is_wrong_from_the_start_moves_no_event() {
-    let mut seen = Vec::new();
-    for (by_ms, failing) in [(HOUR_MS, 2), (HOUR_MS, 3), (-HOUR_MS, 2), (-HOUR_MS, 3)] {
-        let journal = Journal::default();
-        let mut cluster = start_cluster(&journal).await;
-        cluster.node(1).set_wall_clock(by_ms);
-        cluster.crash(1).await;
-        cluster.crash(failing).await;
-        cluster.restart(1).await;
-        cluster.leader().await;
-        sleep(5.secs()).await;
-        let due = give_first_doses(cluster.node(1)).await;
-        cluster.restart(failing).await;
-        seen.push(second_doses_around(due, &journal).await);
-    }
-    assert_eq!(seen, [(0, PATIENTS); 4]);
-}
-
-/// All nodes restart, one of them with a wrong clock. At first only two of them run.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn restart_of_the_cluster_with_a_wrong_clock_moves_no_event() {
-    let mut seen = Vec::new();
-    for (by_ms, wrong) in [(HOUR_MS, 1), (HOUR_MS, 2), (-HOUR_MS, 1), (-HOUR_MS, 2)] {
-        let journal = Journal::default();
-        let mut cluster = start_cluster(&journal).await;
-        let due = give_first_doses(cluster.node(1)).await;
-        cluster.node(wrong).set_wall_clock(by_ms);
-        for node in 1..=3 {
-            cluster.crash(node).await;
-        }
-        cluster.restart(1).await;
-        cluster.restart(2).await;
-        seen.push(second_doses_around(due, &journal).await);
-    }
-    assert_eq!(seen, [(0, PATIENTS); 4]);
-}
-
 /// The clock is wrong for five seconds: after events are emitted, or while they are.
 #[tokio::test(start_paused = true)]
 async fn short_jump_on_a_lone_node_moves_no_event() {
@@ -210,4 +149,69 @@ async fn seek_is_right_after_downtime_and_with_unordered_times() {
         offsets.push(node.admin().seek(&group, &topic, to, true).await.unwrap().to);
     }
     assert_eq!(offsets, [3, 0, 15]);
+}
+
+mod slow {
+    use super::*;
+
+    /// A node starts with a wrong clock, and then one of the others fails, so that two clocks remain.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn clock_that_is_wrong_from_the_start_moves_no_event() {
+        let mut seen = Vec::new();
+        for (by_ms, failing) in [(HOUR_MS, 2), (HOUR_MS, 3), (-HOUR_MS, 2), (-HOUR_MS, 3)] {
+            let journal = Journal::default();
+            let mut cluster = start_cluster(&journal).await;
+            cluster.node(1).set_wall_clock(by_ms);
+            cluster.crash(1).await;
+            cluster.crash(failing).await;
+            cluster.restart(1).await;
+            cluster.leader().await;
+            sleep(5.secs()).await;
+            let due = give_first_doses(cluster.node(1)).await;
+            cluster.restart(failing).await;
+            seen.push(second_doses_around(due, &journal).await);
+        }
+        assert_eq!(seen, [(0, PATIENTS); 4]);
+    }
+
+    /// The clock of the leader or of a follower jumps, before or after the events are emitted.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn one_wrong_clock_of_three_moves_no_event() {
+        let mut seen = Vec::new();
+        for by_ms in [HOUR_MS, -HOUR_MS] {
+            for (leads, jumps_first) in [(true, true), (true, false), (false, true)] {
+                let journal = Journal::default();
+                let cluster = start_cluster(&journal).await;
+                let leader = cluster.leader().await;
+                let wrong = cluster.node(if leads { leader } else { leader % 3 + 1 });
+                wrong.set_wall_clock(if jumps_first { by_ms } else { 0 });
+                let due = give_first_doses(wrong).await;
+                wrong.set_wall_clock(if jumps_first { 0 } else { by_ms });
+                seen.push(second_doses_around(due, &journal).await);
+            }
+        }
+        assert_eq!(seen, [(0, PATIENTS); 6]);
+    }
+
+    /// All nodes restart, one of them with a wrong clock. At first only two of them run.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn restart_of_the_cluster_with_a_wrong_clock_moves_no_event() {
+        let mut seen = Vec::new();
+        for (by_ms, wrong) in [(HOUR_MS, 1), (HOUR_MS, 2), (-HOUR_MS, 1), (-HOUR_MS, 2)] {
+            let journal = Journal::default();
+            let mut cluster = start_cluster(&journal).await;
+            let due = give_first_doses(cluster.node(1)).await;
+            cluster.node(wrong).set_wall_clock(by_ms);
+            for node in 1..=3 {
+                cluster.crash(node).await;
+            }
+            cluster.restart(1).await;
+            cluster.restart(2).await;
+            seen.push(second_doses_around(due, &journal).await);
+        }
+        assert_eq!(seen, [(0, PATIENTS); 4]);
+    }
 }

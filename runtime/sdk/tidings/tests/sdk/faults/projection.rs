@@ -86,29 +86,6 @@ async fn redelivered_events_change_a_projection_once() {
     assert!(names.iter().all(|who| taken(&projection, who).unwrap() == Some(1)));
 }
 
-/// Programs choose their ids independently of each other. Only the same id from the same source is a repeat.
-/// It comes after the log has forgotten the id, so the projection must recognize it.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn equal_ids_from_two_sources_both_change_a_projection() {
-    let dir = tempfile::tempdir().unwrap();
-    let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
-    for source in ["/ward", "/pharmacy", "/ward"] {
-        let event = RawEvent {
-            id: Some("1"),
-            event_type: "dose.given.v1",
-            key: "ada",
-            headers: &[("source", source)],
-            payload: br#"{"who":"ada","number":1}"#,
-        };
-        assert!(!node.publisher().publish_raw("doses", &event).await.unwrap().is_duplicate);
-        sleep(6.mins()).await;
-    }
-    node.wait_until_settled("counter").await;
-    drop(node.stop().await);
-    assert_eq!(taken(&at(dir.path()), "ada").unwrap(), Some(2));
-}
-
 /// A crash between commit and ack must lose nothing and apply nothing twice. The power fails while
 /// the handler hangs after its commit; then a node starts with the same disk and file.
 #[tokio::test(start_paused = true)]
@@ -181,4 +158,31 @@ async fn a_projection_of_another_cluster_takes_no_events() {
     sleep(5.secs()).await;
     let problems = format!("{:?}", node.admin().status().await.unwrap().problems);
     assert!(problems.contains("another cluster, lost"), "{problems}");
+}
+
+mod slow {
+    use super::*;
+
+    /// Programs choose their ids independently of each other. Only the same id from the same source is a repeat.
+    /// It comes after the log has forgotten the id, so the projection must recognize it.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn equal_ids_from_two_sources_both_change_a_projection() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = TestNode::start(counter(dir.path(), AfterCommit::Ack)).await;
+        for source in ["/ward", "/pharmacy", "/ward"] {
+            let event = RawEvent {
+                id: Some("1"),
+                event_type: "dose.given.v1",
+                key: "ada",
+                headers: &[("source", source)],
+                payload: br#"{"who":"ada","number":1}"#,
+            };
+            assert!(!node.publisher().publish_raw("doses", &event).await.unwrap().is_duplicate);
+            sleep(6.mins()).await;
+        }
+        node.wait_until_settled("counter").await;
+        drop(node.stop().await);
+        assert_eq!(taken(&at(dir.path()), "ada").unwrap(), Some(2));
+    }
 }

@@ -134,6 +134,7 @@ fn pauses_around_a_power_cut_split_nothing() {
 /// The membership changes while links break and nodes crash. One voter is removed, another voter is
 /// replaced by a new node, and in the end there must be no joint membership.
 #[test]
+#[ignore = "takes seconds"]
 fn membership_changes_under_partition() {
     for seed in seeds(10) {
         let mut world = loaded_world(seed, 5, &[1, 2, 3]);

@@ -76,33 +76,6 @@ fn new_node_gets_a_snapshot_under_load_and_purges() {
     assert!(n_parts > 20 * n_restored, "{n_parts} messages for {n_restored} snapshots");
 }
 
-/// An incomplete snapshot must have no effect. The installation is interrupted at each step, by a
-/// crash, a failed write or a damaged part, on an unreliable network. The new node must still end
-/// with the same state as the other nodes.
-#[test]
-fn incomplete_snapshot_has_no_effect() {
-    let mut n_restored = 0;
-    for seed in seeds(2) {
-        for disturb in ALL {
-            let mut world = purged_world(seed);
-            world.purges = seed % 2 == 1;
-            world.disturb = Some((3, disturb));
-            world.is_reliable = disturb == Disturbance::BadPart;
-            let added = change(&mut world, 901, &[(MembershipStep::Learner, 4)]);
-            assert_eq!(added, Some(true), "seed {seed}, {disturb:?}");
-            world.run_for(8_000 * MS);
-            world.is_reliable = true;
-            world.run_for(3_000 * MS);
-            assert_eq!(world.disturb, None, "seed {seed}");
-            stop_publishing(&mut world);
-            world.run_for(2_000 * MS);
-            check(&world, &[0, 1, 2, 3]);
-            n_restored += world.n_restored;
-        }
-    }
-    println!("{n_restored} snapshots installed");
-}
-
 const ALL: [Disturbance; 7] = [
     Disturbance::BeforeWrite,
     Disturbance::WriteFails,
@@ -112,44 +85,6 @@ const ALL: [Disturbance; 7] = [
     Disturbance::BeforePersisted,
     Disturbance::BadPart,
 ];
-
-/// A leader that is cut off has entries that no other node has. The other nodes continue and purge,
-/// so it needs a snapshot when it comes back. None of its own entries may survive that, at
-/// whichever step of the installation it crashes.
-#[test]
-fn entries_after_a_reset_do_not_come_back() {
-    let mut n_restored = 0;
-    for seed in seeds(2) {
-        for disturb in ALL {
-            let mut world = purged_world(seed);
-            let old = world.leader().unwrap();
-            cut_off(&mut world, old);
-            // They are in its log, and in no other.
-            for token in 0..20 {
-                let name = TopicName::new(format!("lost-{token}")).unwrap();
-                let create = command(Token::new(8_000 + token), Command::CreateTopic { name });
-                world.step(old, Input::Propose(vec![create]));
-                world.run_for(5 * MS);
-            }
-            world.run_for(4_000 * MS);
-            assert_ne!(world.leader(), Some(old), "seed {seed}");
-            purge(&mut world);
-            purge(&mut world);
-            world.disturb = Some((old, disturb));
-            world.cuts.clear();
-            world.run_for(5_000 * MS);
-            assert_eq!(world.disturb, None, "seed {seed}: {disturb:?}");
-            stop_publishing(&mut world);
-            world.run_for(2_000 * MS);
-            check(&world, &[0, 1, 2]);
-            let lost = |name: &str| name.starts_with("lost-");
-            let mut topics = world.replica(old).state().topics();
-            assert!(!topics.any(|topic| lost(topic.name.as_ref())), "seed {seed}");
-            n_restored += world.n_restored;
-        }
-    }
-    println!("{n_restored} snapshots installed");
-}
 
 /// Late or repeated parts of a snapshot must change nothing. The test sends all of them again to
 /// all nodes, in another order.
@@ -255,5 +190,76 @@ fn snapshot_without_voters_is_installed() {
             }
         }
         assert_eq!(world.n_restored, 2, "seed {seed}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    /// A leader that is cut off has entries that no other node has. The other nodes continue and purge,
+    /// so it needs a snapshot when it comes back. None of its own entries may survive that, at
+    /// whichever step of the installation it crashes.
+    #[test]
+    #[ignore = "slow"]
+    fn entries_after_a_reset_do_not_come_back() {
+        let mut n_restored = 0;
+        for seed in seeds(2) {
+            for disturb in ALL {
+                let mut world = purged_world(seed);
+                let old = world.leader().unwrap();
+                cut_off(&mut world, old);
+                // They are in its log, and in no other.
+                for token in 0..20 {
+                    let name = TopicName::new(format!("lost-{token}")).unwrap();
+                    let create = command(Token::new(8_000 + token), Command::CreateTopic { name });
+                    world.step(old, Input::Propose(vec![create]));
+                    world.run_for(5 * MS);
+                }
+                world.run_for(4_000 * MS);
+                assert_ne!(world.leader(), Some(old), "seed {seed}");
+                purge(&mut world);
+                purge(&mut world);
+                world.disturb = Some((old, disturb));
+                world.cuts.clear();
+                world.run_for(5_000 * MS);
+                assert_eq!(world.disturb, None, "seed {seed}: {disturb:?}");
+                stop_publishing(&mut world);
+                world.run_for(2_000 * MS);
+                check(&world, &[0, 1, 2]);
+                let lost = |name: &str| name.starts_with("lost-");
+                let mut topics = world.replica(old).state().topics();
+                assert!(!topics.any(|topic| lost(topic.name.as_ref())), "seed {seed}");
+                n_restored += world.n_restored;
+            }
+        }
+        println!("{n_restored} snapshots installed");
+    }
+
+    /// An incomplete snapshot must have no effect. The installation is interrupted at each step, by a
+    /// crash, a failed write or a damaged part, on an unreliable network. The new node must still end
+    /// with the same state as the other nodes.
+    #[test]
+    #[ignore = "slow"]
+    fn incomplete_snapshot_has_no_effect() {
+        let mut n_restored = 0;
+        for seed in seeds(2) {
+            for disturb in ALL {
+                let mut world = purged_world(seed);
+                world.purges = seed % 2 == 1;
+                world.disturb = Some((3, disturb));
+                world.is_reliable = disturb == Disturbance::BadPart;
+                let added = change(&mut world, 901, &[(MembershipStep::Learner, 4)]);
+                assert_eq!(added, Some(true), "seed {seed}, {disturb:?}");
+                world.run_for(8_000 * MS);
+                world.is_reliable = true;
+                world.run_for(3_000 * MS);
+                assert_eq!(world.disturb, None, "seed {seed}");
+                stop_publishing(&mut world);
+                world.run_for(2_000 * MS);
+                check(&world, &[0, 1, 2, 3]);
+                n_restored += world.n_restored;
+            }
+        }
+        println!("{n_restored} snapshots installed");
     }
 }

@@ -108,39 +108,6 @@ async fn rolling_restarts_repeat_no_event_and_leave_no_record() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "takes seconds"]
-async fn crashes_of_instances_and_leaders_lose_no_event_and_repeat_no_emitted_event() {
-    let mut platform = Platform::new(&["audits"]).await;
-    let survivor = platform.start::<Auditing>().await;
-    for round in 0..6 {
-        let victim = platform.start::<Auditing>().await;
-        platform.publish_round(round, 300).await;
-        sleep(100.millis()).await;
-        victim.crash().await;
-        let leader = platform.cluster.leader().await;
-        if round % 2 == 0 {
-            platform.cluster.crash(leader).await;
-            survivor
-                .publisher()
-                .publish(&NewTopic::from(Task::default()))
-                .await
-                .expect("there is a next leader");
-            assert_eq!(survivor.not_ready(), None);
-            platform.cluster.restart(leader).await;
-            platform.cluster.leader().await;
-        }
-    }
-    platform.cluster.wait_until_settled(GROUP).await;
-    assert_eq!(
-        (platform.calls.n_done("key"), platform.calls.keys_out_of_order()),
-        (120, [].into())
-    );
-    assert_eq!(platform.node().published::<NewTopic>().await.len(), 123);
-    sleep(INSTANCE_SILENT_MAX + 5.secs()).await;
-    assert_eq!(platform.records().await.0, 1, "the crashed instances are closed");
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
 async fn a_change_of_leader_repeats_no_event() {
     let platform = Platform::new(&[]).await;
     let _instances = [platform.start::<Plain>().await, platform.start::<Plain>().await];
@@ -307,19 +274,59 @@ async fn a_broadcast_service_starts_over_unless_it_has_a_data_directory() {
     assert_eq!(platform.calls.n_done("own"), 1);
 }
 
-/// The handlers finish while the instance has no leader, so it holds all their outcomes.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn outcomes_that_no_link_can_carry_are_produced_again() {
-    let platform = Platform::new(&["audits"]).await;
-    let instance = platform.start::<Dumping>().await;
-    instance.publisher().publish(&NewTopic::from(Task::default())).await.unwrap();
-    let task =
-        |idx: u64| Task { key: format!("key{idx}"), sleep_ms: 3_000 + 10 * idx, ..Task::default() };
-    publish::<Job>(platform.node(), (0..40).map(task)).await;
-    until(|| platform.calls.of("key").len() == 40).await;
-    instance.isolate();
-    platform.calls.until_done("key", 40).await;
-    instance.reconnect();
-    until(|| platform.calls.of("key").len() == 80).await;
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn crashes_of_instances_and_leaders_lose_no_event_and_repeat_no_emitted_event() {
+        let mut platform = Platform::new(&["audits"]).await;
+        let survivor = platform.start::<Auditing>().await;
+        for round in 0..6 {
+            let victim = platform.start::<Auditing>().await;
+            platform.publish_round(round, 300).await;
+            sleep(100.millis()).await;
+            victim.crash().await;
+            let leader = platform.cluster.leader().await;
+            if round % 2 == 0 {
+                platform.cluster.crash(leader).await;
+                survivor
+                    .publisher()
+                    .publish(&NewTopic::from(Task::default()))
+                    .await
+                    .expect("there is a next leader");
+                assert_eq!(survivor.not_ready(), None);
+                platform.cluster.restart(leader).await;
+                platform.cluster.leader().await;
+            }
+        }
+        platform.cluster.wait_until_settled(GROUP).await;
+        assert_eq!(
+            (platform.calls.n_done("key"), platform.calls.keys_out_of_order()),
+            (120, [].into())
+        );
+        assert_eq!(platform.node().published::<NewTopic>().await.len(), 123);
+        sleep(INSTANCE_SILENT_MAX + 5.secs()).await;
+        assert_eq!(platform.records().await.0, 1, "the crashed instances are closed");
+    }
+
+    /// The handlers finish while the instance has no leader, so it holds all their outcomes.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn outcomes_that_no_link_can_carry_are_produced_again() {
+        let platform = Platform::new(&["audits"]).await;
+        let instance = platform.start::<Dumping>().await;
+        instance.publisher().publish(&NewTopic::from(Task::default())).await.unwrap();
+        let task = |idx: u64| Task {
+            key: format!("key{idx}"),
+            sleep_ms: 3_000 + 10 * idx,
+            ..Task::default()
+        };
+        publish::<Job>(platform.node(), (0..40).map(task)).await;
+        until(|| platform.calls.of("key").len() == 40).await;
+        instance.isolate();
+        platform.calls.until_done("key", 40).await;
+        instance.reconnect();
+        until(|| platform.calls.of("key").len() == 80).await;
+    }
 }

@@ -76,55 +76,6 @@ fn jobs(prefix: &str, n_keys: u32) -> impl Iterator<Item = Task> {
     tasks.map(|(task, number)| Task { sleep_ms: 200 + number * 37 % 200, ..task })
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn one_broken_instance_of_three_makes_no_dead_letter_and_recovers() {
-    let platform = Platform::new(&[]).await;
-    let _healthy = [platform.start::<Hasty>().await, platform.start::<Hasty>().await];
-    let run = async |prefix, n_keys| {
-        let began = Instant::now();
-        publish::<Job>(platform.node(), jobs(prefix, n_keys)).await;
-        (platform.n_dead_letters().await, began.elapsed().as_secs_f64())
-    };
-    let (_, two_took) = run("two", 800).await;
-    let (broken, defect) = platform.start_broken::<Hasty>(Symptom::Error).await;
-    let (n_dead, took) = run("three", 800).await;
-    let ratio = two_took / took;
-    println!(
-        "one broken instance of three: {n_dead} dead letters, {ratio:.3} times the rate of two"
-    );
-    assert!(n_dead == 0 && 0.9 <= ratio);
-    assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
-
-    defect.n_failed.store(0, Relaxed);
-    let (_, took) = run("probes", 160).await;
-    assert!((1..=1 + took as usize).contains(&defect.n_failed.load(Relaxed)));
-    defect.is_present.store(false, Relaxed);
-    run("mended", 240).await;
-    assert!(40 < defect.n_passed.load(Relaxed), "it gets its share again");
-    assert!(platform.named_by("member_failing").await.is_empty());
-}
-
-/// First the events come one by one, so that little is known of the members, and then all at once.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn a_single_attempt_survives_two_broken_instances_and_a_new_leader() {
-    for symptom in [Symptom::Error, Symptom::Panic, Symptom::Hang] {
-        let mut platform = Platform::new(&[]).await;
-        let _first = platform.start_broken::<Once>(symptom).await;
-        let _second = platform.start_broken::<Once>(symptom).await;
-        let _healthy = platform.start::<Once>().await;
-        for task in jobs("single", 3) {
-            platform.cluster.publish(Job::from(task)).await;
-            assert_eq!(platform.n_dead_letters().await, 0, "{symptom:?}");
-        }
-        publish::<Job>(platform.node(), jobs("many", 40)).await;
-        sleep(2.secs()).await;
-        platform.cluster.crash(platform.cluster.leader().await).await;
-        assert_eq!(platform.n_dead_letters().await, 0, "{symptom:?}");
-    }
-}
-
 /// The retries must not go round among the idle broken instances while the healthy instance is busy.
 #[tokio::test(start_paused = true)]
 #[ignore = "takes seconds"]
@@ -267,4 +218,57 @@ async fn an_instance_that_is_killed_while_it_stops_blames_no_event() {
     }
     let _last = platform.start::<Plain>().await;
     assert_eq!((platform.n_dead_letters().await, platform.calls.of("long").len()), (0, 4));
+}
+
+mod slow {
+    use super::*;
+
+    /// First the events come one by one, so that little is known of the members, and then all at once.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn a_single_attempt_survives_two_broken_instances_and_a_new_leader() {
+        for symptom in [Symptom::Error, Symptom::Panic, Symptom::Hang] {
+            let mut platform = Platform::new(&[]).await;
+            let _first = platform.start_broken::<Once>(symptom).await;
+            let _second = platform.start_broken::<Once>(symptom).await;
+            let _healthy = platform.start::<Once>().await;
+            for task in jobs("single", 3) {
+                platform.cluster.publish(Job::from(task)).await;
+                assert_eq!(platform.n_dead_letters().await, 0, "{symptom:?}");
+            }
+            publish::<Job>(platform.node(), jobs("many", 40)).await;
+            sleep(2.secs()).await;
+            platform.cluster.crash(platform.cluster.leader().await).await;
+            assert_eq!(platform.n_dead_letters().await, 0, "{symptom:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn one_broken_instance_of_three_makes_no_dead_letter_and_recovers() {
+        let platform = Platform::new(&[]).await;
+        let _healthy = [platform.start::<Hasty>().await, platform.start::<Hasty>().await];
+        let run = async |prefix, n_keys| {
+            let began = Instant::now();
+            publish::<Job>(platform.node(), jobs(prefix, n_keys)).await;
+            (platform.n_dead_letters().await, began.elapsed().as_secs_f64())
+        };
+        let (_, two_took) = run("two", 800).await;
+        let (broken, defect) = platform.start_broken::<Hasty>(Symptom::Error).await;
+        let (n_dead, took) = run("three", 800).await;
+        let ratio = two_took / took;
+        println!(
+            "one broken instance of three: {n_dead} dead letters, {ratio:.3} times the rate of two"
+        );
+        assert!(n_dead == 0 && 0.9 <= ratio);
+        assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
+
+        defect.n_failed.store(0, Relaxed);
+        let (_, took) = run("probes", 160).await;
+        assert!((1..=1 + took as usize).contains(&defect.n_failed.load(Relaxed)));
+        defect.is_present.store(false, Relaxed);
+        run("mended", 240).await;
+        assert!(40 < defect.n_passed.load(Relaxed), "it gets its share again");
+        assert!(platform.named_by("member_failing").await.is_empty());
+    }
 }

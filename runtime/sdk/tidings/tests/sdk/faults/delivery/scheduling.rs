@@ -26,35 +26,6 @@ async fn one_slow_event_holds_up_no_other_key() {
     assert!(took < 200.millis(), "{took:?}");
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn a_burst_on_one_key_holds_up_no_other_key() {
-    let calls = Calls::default();
-    let node = calls.service::<Plain>().start().await;
-    publish::<Job>(&node, one_key("hot", 3_000, 10)).await;
-    publish::<Job>(&node, keys("quiet", 20, 10, Ending::Done)).await;
-    let took = calls.until_done("quiet", 20).await;
-    assert!(took < 200.millis(), "{took:?}");
-    node.wait_until_settled(GROUP).await;
-    assert_eq!((calls.of("hot").len(), calls.keys_out_of_order()), (3_000, BTreeSet::new()));
-}
-
-/// The most workers that a process may have must all be busy, be summarised in the tree, and stop.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes seconds"]
-async fn thousands_of_workers_are_kept_busy() {
-    version!(Many, |plan| plan.workers(4_096).on(Jobs::one::<Job>));
-    let calls = Calls::default();
-    let node = calls.service::<Many>().start().await;
-    publish::<Job>(&node, keys("key", 2 * 4_096, 2_000, Ending::Done)).await;
-    sleep(1.secs()).await;
-    let tree = node.admin().services().remove(0);
-    assert_eq!((tree.busy, tree.children.len(), tree.omitted), (4_096, 64, 4_032));
-    let took = 1.secs() + calls.until_done("key", 2 * 4_096).await;
-    assert!(took < 4_444.millis(), "{took:?} is less than 90 % of the ideal of 4 s");
-    node.stop().await;
-}
-
 /// Each key has an event in one topic and then one in another. A backlog must not swap them.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_two_topics_keeps_the_order_per_key() {
@@ -86,4 +57,37 @@ async fn a_drain_gives_up_unstarted_events_and_repeats_nothing() {
     calls.until_done("key", 400).await;
     cluster.wait_until_settled(GROUP).await;
     assert_eq!((calls.of("key").len(), calls.keys_out_of_order()), (400, BTreeSet::new()));
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn a_burst_on_one_key_holds_up_no_other_key() {
+        let calls = Calls::default();
+        let node = calls.service::<Plain>().start().await;
+        publish::<Job>(&node, one_key("hot", 3_000, 10)).await;
+        publish::<Job>(&node, keys("quiet", 20, 10, Ending::Done)).await;
+        let took = calls.until_done("quiet", 20).await;
+        assert!(took < 200.millis(), "{took:?}");
+        node.wait_until_settled(GROUP).await;
+        assert_eq!((calls.of("hot").len(), calls.keys_out_of_order()), (3_000, BTreeSet::new()));
+    }
+
+    /// The most workers that a process may have must all be busy, be summarised in the tree, and stop.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn thousands_of_workers_are_kept_busy() {
+        version!(Many, |plan| plan.workers(4_096).on(Jobs::one::<Job>));
+        let calls = Calls::default();
+        let node = calls.service::<Many>().start().await;
+        publish::<Job>(&node, keys("key", 2 * 4_096, 2_000, Ending::Done)).await;
+        sleep(1.secs()).await;
+        let tree = node.admin().services().remove(0);
+        assert_eq!((tree.busy, tree.children.len(), tree.omitted), (4_096, 64, 4_032));
+        let took = 1.secs() + calls.until_done("key", 2 * 4_096).await;
+        assert!(took < 4_444.millis(), "{took:?} is less than 90 % of the ideal of 4 s");
+        node.stop().await;
+    }
 }
