@@ -8,7 +8,7 @@ use tidings::prelude::*;
 use tidings_admin::NodeInternals;
 use tidings_admin::handler_journal::now_us;
 use tidings_benches::Result;
-use tidings_devtools::bench::sum_counters;
+use tidings_devtools::bench::counter::sum_counters;
 use tidings_node::lifecycle::instance::Secret;
 use tidings_types::credential::{Credential, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};

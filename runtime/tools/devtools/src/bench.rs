@@ -12,7 +12,7 @@ mod commits;
 
 mod sink;
 
-mod counter;
+pub mod counter;
 
 mod member;
 
@@ -35,7 +35,6 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun};
 
-pub use crate::bench::counter::sum_counters;
 use crate::bench::ideal::Ideal;
 
 const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
