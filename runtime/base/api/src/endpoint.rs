@@ -15,7 +15,7 @@ pub enum Permission {
     Consumer,
     /// The same, for the group of the `{lease}`.
     LeaseHolder,
-    /// No credential.
+    /// Only an operator.
     Operator,
 }
 

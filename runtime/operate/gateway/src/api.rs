@@ -148,6 +148,7 @@ impl<E: Endpoint<Query: DeserializeOwned>> Call<E> {
         http: Request,
     ) -> Result<Self, Problem> {
         let path = E::from_params(&mut |name| take_param(&mut params, name));
+        // The query type `()` is parsed from an empty query.
         let query = if route.has_query() { query(http.uri()) } else { query(&Uri::default()) }?;
         Ok(Self { path, query, request: Incoming { http, route: PhantomData } })
     }

@@ -165,7 +165,8 @@ impl Matched {
     pub(crate) fn of(method: &Method, path: &str) -> Self {
         let table = if is_reserved(path) { Route::ALL } else { &[] };
         let mut routes = table.iter().copied().filter(|it| matches(it.pattern(), path)).peekable();
-        let (first, route) = (routes.peek().copied(), routes.find(|it| it.method() == method));
+        let first = routes.peek().copied();
+        let route = routes.find(|it| it.method() == method);
         let permission = match (route, first.map(Route::permission)) {
             (Some(route), _) => route.permission(),
             // Neither `HEAD /livez` nor a missing file of the dashboard needs a token.
@@ -203,7 +204,8 @@ fn matches(pattern: &str, path: &str) -> bool {
     loop {
         match (patterns.next(), parts.next()) {
             (None, None) => return true,
-            (Some(pattern), Some(part)) if pattern.starts_with('{') && !part.is_empty() => {}
+            // An empty name within the path matches, so that its error is about the name.
+            (Some(pattern), Some(_)) if pattern.starts_with('{') && !path.ends_with('/') => {}
             (Some(pattern), Some(part)) if pattern == part => {}
             _ => return false,
         }
@@ -219,6 +221,13 @@ mod tests {
     use super::*;
     use crate::limits;
 
+    /// A script with an unset variable must not be told that it needs the token of an operator.
+    #[test]
+    fn an_empty_name_keeps_the_permission_of_its_route() {
+        let matched = Matched::of(&Method::POST, "/v1/topics//events");
+        assert_eq!(matched.permission, Permission::Publisher);
+    }
+
     /// Every route has its own label: each pattern is turned into a path and looked up.
     #[test]
     fn labels_follow_the_table() {
@@ -227,7 +236,7 @@ mod tests {
             assert_eq!(Matched::of(&Method::GET, &path).pattern, pattern, "{path}");
             assert!(is_reserved(&path), "{path}");
         }
-        for unknown in ["/v1", "/v1/topics/", "/v1/topics//events", "/livez/x", "/v1/nothing"] {
+        for unknown in ["/v1", "/v1/topics/", "/livez/x", "/v1/nothing"] {
             assert_eq!(Matched::of(&Method::GET, unknown).pattern, NONE, "{unknown}");
             assert!(is_reserved(unknown), "{unknown}");
         }
