@@ -59,7 +59,11 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
     node.limit_files(FILES_MAX);
     node.node.wait_until_ready();
     // A node can be ready a moment before it takes events again. Its refusal tells clients to repeat.
-    becomes(TIMEOUT, 201, || client.publish("again", 0).unwrap().0);
+    becomes(TIMEOUT, 201, || {
+        let (status, _) = client.publish("again", 0).unwrap();
+        assert!([201, 503].contains(&status), "{status}");
+        status
+    });
     node.order(&mut client, "nothing");
     assert!(!node.log().contains("damage") && !node.log().contains("disk full"));
     node.restart();
