@@ -97,14 +97,6 @@ fn the_demo_settles_and_leaves_a_sound_log() {
 
 #[test]
 #[ignore = "acceptance"]
-fn guarantees_hold_when_a_lone_node_is_killed() {
-    let folder = Folder::new();
-    let data = folder.join("data");
-    verify(&format!("--for 30s --kill-every 3s --rate 500 --seed 1 --data {}", data.display()));
-}
-
-#[test]
-#[ignore = "acceptance"]
 fn guarantees_hold_when_leaders_are_killed() {
     verify_relaxed("--nodes 3 --for 15s --rate 300 --kill-every 5s --kill leader").text();
 }
@@ -145,6 +137,14 @@ mod alone {
 
 mod slow {
     use super::*;
+
+    #[test]
+    #[ignore = "slow"]
+    fn guarantees_hold_when_a_lone_node_is_killed() {
+        let folder = Folder::new();
+        let data = folder.join("data");
+        verify(&format!("--for 30s --kill-every 3s --rate 500 --seed 1 --data {}", data.display()));
+    }
 
     #[test]
     #[ignore = "slow"]
