@@ -138,7 +138,7 @@ pub(crate) enum Command {
     Down(down::Args),
     /// Show the nodes and instances of a cluster with their processes
     Ps(ps::Args),
-    /// Print the log of a node, an instance or a service
+    /// Print the log lines of a node, an instance or a service
     Logs(logs::Args),
     /// Kill nodes or instances, as a crash would
     Kill(cluster_flags::ProcessNames),
