@@ -275,8 +275,9 @@ fn setup() -> Vec<Command> {
         }
         commands.push(Command::ChangeCredential { name: credential.clone(), change });
         let open = |number| Command::OpenInstance {
-            credential: credential.clone(),
+            credential: Some(credential.clone()),
             nonce: InstanceNonce::new([number; 16]),
+            host: None,
         };
         commands.extend((0..n_instances).map(open));
     }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub struct InstanceInfo {
     /// Such as `i7`. A later instance can get the same id.
     pub id: String,
+    /// `(operator)` for a client over HTTP that has sent no credential.
     pub credential: String,
     /// Whether its credential was revoked.
     pub is_revoked: bool,
@@ -25,7 +26,7 @@ pub struct InstanceInfo {
     /// The name of its machine or pod.
     pub host: String,
     pub pid: u32,
-    /// Where its connection comes from: `host:port`.
+    /// Where its connection comes from: `host:port`, or `HTTP via n1` for a client that this node hosts.
     pub address: String,
     pub state: InstanceState,
     /// RFC 3339.

@@ -1,6 +1,6 @@
 //! Leases, with which consumers in any language get events and report their outcomes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -8,23 +8,25 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
 use crate::events::EventInfo;
-use crate::fields::null_as_default;
+use crate::fields::{null_as_default, present};
+use crate::plan::PlanRequest;
 
 /// The events that a consumer asks for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct LeaseRequest {
-    /// All topics that the group reads.
-    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>, min_items = 1))]
+    /// Topics, or patterns such as `orders.*`. They are required unless the plan has `handlers`.
+    #[serde(default, deserialize_with = "null_as_default")]
     pub topics: BTreeSet<String>,
-    /// The event types that the client handles or skips on purpose. They must include all types that the group
-    /// remembers. A type can arrive in any of the topics, so choose the handler of an event by its `topic` and its
-    /// `type` together.
+    /// The event types that the client gets. Without types it gets all events. A type can arrive in any of the
+    /// topics, so choose the handler of an event by its `topic` and its `type` together.
     #[serde(default, deserialize_with = "null_as_default")]
     pub types: BTreeSet<String>,
+    pub client: Option<ClientRequest>,
+    pub plan: Option<PlanRequest>,
     /// The most events in the lease. The default is 1.
-    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 32))]
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 256))]
     pub max_events: Option<u64>,
     /// How long the request waits for an event. The default is 20000.
     #[cfg_attr(feature = "openapi", schema(maximum = 30000))]
@@ -34,10 +36,57 @@ pub struct LeaseRequest {
     pub lease_ms: Option<u64>,
 }
 
-/// No two events have the same key. Without events there is no lease.
+/// The process that asks. Operators see it as an instance.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ClientRequest {
+    /// Random for each process: 1 to 64 letters, digits, `_` and `-`.
+    pub id: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub program: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub version: String,
+    /// The name of its machine or pod.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub host: String,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub pid: u32,
+    /// The instance is ready once it has asked for events of all these groups.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub groups: BTreeSet<String>,
+}
+
+/// A step of a client's graceful stop.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct StopClientRequest {
+    pub state: ClientState,
+}
+
+/// A client that is `draining` gets no more events. When it has `stopped`, its open events return at no cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum ClientState {
+    Draining,
+    Stopped,
+}
+
+/// Only the events of one run can have the same key. Without events there is no lease.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(bound = ""))]
 pub struct LeaseInfo<E = Box<RawValue>> {
+    /// The instance of the client, such as `i7`.
+    pub instance: String,
+    /// For a broadcast service, this is the client's own group.
+    pub group: String,
+    /// The wall time of the cluster, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// Whether a broadcast service still has events from before its start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_catching_up: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,8 +103,39 @@ pub struct LeasedEventInfo<'a> {
     pub topic: &'a str,
     /// Counts from 1.
     pub attempt: u32,
+    /// The fencing token, which grows whenever the event may have moved to another process.
+    pub fence: u64,
+    /// Only with `plan.workers`. The events of a run are adjacent, and must be handled one after the other.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
+    /// In a stateful group, the first event of each key has it. Later events see the state of the last ack.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<LeasedStateInfo>,
+    /// The event becomes a dead letter. An ack can emit events together with it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_up: Option<GivenUpInfo>,
     #[serde(flatten)]
     pub event: EventInfo,
+}
+
+/// The state of the key of a leased event.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LeasedStateInfo {
+    /// At most the `state_version` of the plan.
+    pub version: u32,
+    /// Absent if the key has no state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub value: Option<Box<RawValue>>,
+}
+
+/// Why an event becomes a dead letter.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct GivenUpInfo {
+    pub reason: String,
+    pub error: String,
 }
 
 /// The outcomes of some or all events of a lease.
@@ -87,6 +167,54 @@ pub struct ReportedOutcome {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<EmittedEvent>))]
     pub emit: Vec<Box<RawValue>>,
+    /// Only with `ack`: the answer for a caller that waits with `reply_from`.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub reply: Option<Box<RawValue>>,
+    /// Only with `ack`: the new state of the key.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub state: Option<Box<RawValue>>,
+    /// Only with `ack`: deletes the state and the earlier timers of the key.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub delete_state: bool,
+    /// Only with `ack`: sets timers by name, in milliseconds from now. `null` cancels a timer.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub timers: BTreeMap<String, Option<u64>>,
+    /// Only with `ack`: deletes the state and the timers after this time. `null` cancels the expiry.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub expire_in_ms: Option<Option<u64>>,
+    /// How long the handler ran. Fast handlers get longer runs.
+    pub duration_us: Option<u64>,
+}
+
+impl ReportedOutcome {
+    /// An outcome without further fields.
+    pub const fn new(topic: TopicName, offset: Offset, outcome: OutcomeKind) -> Self {
+        Self {
+            topic,
+            offset,
+            outcome,
+            error: None,
+            delay_ms: None,
+            emit: Vec::new(),
+            reply: None,
+            state: None,
+            delete_state: false,
+            timers: BTreeMap::new(),
+            expire_in_ms: None,
+            duration_us: None,
+        }
+    }
+
+    /// Whether it changes the state or the timers of its key.
+    pub fn changes_state(&self) -> bool {
+        self.state.is_some()
+            || self.delete_state
+            || !self.timers.is_empty()
+            || self.expire_in_ms.is_some()
+    }
 }
 
 /// How an attempt has ended.
@@ -98,6 +226,14 @@ pub enum OutcomeKind {
     Retry,
     DeadLetter,
     Skip,
+    /// A failed attempt whose handler took too long.
+    Timeout,
+    /// A dead letter whose data does not fit the handler.
+    Undecodable,
+    /// The key waits for a version that can read its state.
+    UnreadableState,
+    /// The event was not started, and loses no attempt.
+    Release,
 }
 
 /// A new event, which also names its topic. Its `id` is by default a UUID that derives from the handled event. An
@@ -119,4 +255,16 @@ pub struct LeaseStateInfo {
     /// The emitted types that no group handles. Absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub warnings: BTreeSet<String>,
+    /// With `plan.workers`: the acks that have become failed attempts. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<RefusedAckInfo>,
+}
+
+/// An ack that the node could not store.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RefusedAckInfo {
+    pub topic: String,
+    pub offset: u64,
+    pub detail: String,
 }

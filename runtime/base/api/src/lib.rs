@@ -20,6 +20,7 @@ pub mod json;
 mod leases;
 #[cfg(feature = "openapi")]
 mod openapi;
+mod plan;
 mod problem;
 mod publish;
 mod request;
@@ -43,6 +44,7 @@ pub use fields::*;
 pub use groups::*;
 pub use instances::*;
 pub use leases::*;
+pub use plan::*;
 pub use problem::*;
 pub use publish::*;
 pub use request::*;

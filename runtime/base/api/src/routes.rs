@@ -51,6 +51,8 @@ routes! {
         Lease(group) = POST "/v1/groups/{group}/lease" for Consumer, body LeaseRequest => 200, json LeaseInfo;
         /// Report outcomes, and extend the lease.
         Report(lease) = POST "/v1/leases/{lease}" for LeaseHolder, body ReportRequest => 200, json LeaseStateInfo;
+        /// Say that a client drains, or has stopped.
+        StopClient(client) = POST "/v1/clients/{client}" for Credential, body StopClientRequest => 200, json Empty;
     }
     "topics" {
         /// List the topics.

@@ -53,10 +53,10 @@ pub(crate) struct Principal<'a> {
 }
 
 impl<'a> Principal<'a> {
-    /// `None` if the instance is closed, or its credential is revoked.
+    /// `None` if the instance is closed, or has no valid credential.
     pub(crate) fn of(state: &'a StateMachine, id: NodeId) -> Option<Self> {
         let instance = state.instance(id)?;
-        let (process, credential) = ((id, instance.incarnation), &instance.credential);
+        let (process, credential) = ((id, instance.incarnation), instance.credential.as_ref()?);
         Some(Self {
             state,
             process,

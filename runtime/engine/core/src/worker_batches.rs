@@ -178,6 +178,11 @@ impl WorkerBatches {
         !self.rest.is_empty()
     }
 
+    /// The events that have not started, in their order.
+    pub fn unstarted(&self) -> impl Iterator<Item = &Delivery> {
+        self.rest.iter()
+    }
+
     /// In a stateful group: the running event leaves this row, if it succeeds.
     pub fn change_row(&mut self, row: Bytes) {
         self.run.change_row(row);
@@ -242,16 +247,26 @@ impl WorkerBatches {
 
     /// Reports the finished events, and returns the unstarted events.
     fn report(&mut self, now: Duration) -> Option<BatchReport> {
+        self.report_returning(self.rest.len(), now)
+    }
+
+    /// Reports the finished events, and returns the last `n_returned` events. `None` if there is no batch.
+    ///
+    /// # Panics
+    /// If one of these events has started.
+    pub fn report_returning(&mut self, n_returned: usize, now: Duration) -> Option<BatchReport> {
+        self.rest.truncate(self.rest.len().checked_sub(n_returned).expect("they are unstarted"));
         let report = BatchReport {
             batch: self.batch?,
             outcomes: mem::take(&mut self.outcomes),
-            n_returned: mem::take(&mut self.rest).len() as u32,
-            is_last: self.running.is_empty(),
+            n_returned: n_returned as u32,
+            is_last: self.n_held() == 0,
             duration: now.saturating_sub(self.started_at.unwrap_or(now)),
         };
         if report.is_last {
             (self.failed_keys, self.run) = (FailedKeys::default(), KeyRun::default());
             (self.batch, self.started_at, self.is_taken) = (None, None, false);
+            self.rest = VecDeque::new();
         }
         Some(report)
     }

@@ -1,5 +1,6 @@
 //! Starts and stops a process: a [`node`], which has a log, or an [`instance`], which only runs services.
 
+pub(crate) mod hosted_instance;
 pub mod instance;
 mod instance_dir;
 pub(crate) mod instance_port;

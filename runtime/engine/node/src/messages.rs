@@ -6,6 +6,7 @@ pub(crate) mod instance_links;
 pub(crate) mod instance_question;
 pub(crate) mod peer_message;
 pub(crate) mod peers;
+pub(crate) mod relay;
 pub(crate) mod report_sender;
 pub(crate) mod service_summary;
 pub(crate) mod to_pubsub;

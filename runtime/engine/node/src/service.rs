@@ -3,6 +3,7 @@
 mod event_source;
 pub mod headers;
 pub(crate) mod policy;
+pub mod row_edits;
 pub(crate) mod spec;
 pub(crate) mod worker_events;
 

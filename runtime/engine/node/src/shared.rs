@@ -44,12 +44,12 @@ use tokio::task::JoinError;
 use crate::messages::instance_links::InstanceLinks;
 use crate::messages::instance_question::LastError;
 use crate::messages::peer_message::PeerMessage;
+use crate::messages::relay::Relay;
 use crate::messages::uplink::Uplink;
 use crate::shared::backlogs::Backlogs;
 use crate::shared::blocked_services::Blockage;
 use crate::shared::bridge_status::BridgeStatus;
 use crate::shared::credentials::CredentialTable;
-use crate::shared::decode_failures::DecodeFailures;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
 use crate::shared::member_lease::MemberLease;
@@ -92,8 +92,6 @@ pub(crate) struct Shared {
     pub(crate) schemas: SchemaTable,
     pub(crate) groups: GroupTable,
     pub(crate) backlogs: Backlogs,
-    /// The decode failures of the services in this process.
-    pub(crate) decode_failures: BTreeMap<GroupName, Arc<DecodeFailures>>,
     pub(crate) registry: Arc<ServiceRegistry>,
     /// The status of each bridge of this process.
     pub(crate) bridges: BTreeMap<GroupName, Arc<BridgeStatus>>,
@@ -120,10 +118,12 @@ pub(crate) struct Shared {
     pub(crate) member_lease: Arc<MemberLease>,
     /// The links to other nodes; `None` on a lone node.
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
-    /// The carrier of an instance; `None` in a node.
+    /// The carrier of an instance; `None` in a node, and in an instance that a node hosts.
     pub(crate) uplink: Option<Arc<Uplink>>,
     /// The instances that are linked to this node.
     pub(crate) instances: InstanceLinks,
+    /// The links of the instances that nodes host for clients over HTTP.
+    pub(crate) relay: Arc<Relay>,
     /// Set once this node listens for instances.
     pub(crate) instances_address: OnceLock<SocketAddr>,
     /// Scales the member leases; `None` if no other process can run a group.

@@ -18,7 +18,6 @@ use crate::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
 use crate::recorder::Recorder;
-use crate::refused_clients::RefusedClients;
 use crate::view::PeerView;
 
 /// Answers the queries of operators and carries out their commands, for the whole cluster.
@@ -38,7 +37,6 @@ pub struct Admin {
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
-    pub(crate) refused_clients: Mutex<RefusedClients>,
     pub(crate) metrics: Metrics,
 }
 
@@ -69,7 +67,6 @@ impl Admin {
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),
-            refused_clients: Mutex::default(),
             metrics: Metrics::new(&recorder.metrics),
             recorder,
         });

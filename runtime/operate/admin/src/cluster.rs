@@ -286,7 +286,6 @@ impl Admin {
             busy,
             instances,
             bridges: report.bridges.into_values().collect(),
-            refusals: lock(&self.refused_clients).current(self.node.now()),
             members,
             linked: report.links.iter().filter(|link| link.is_up).map(|link| link.peer).collect(),
         })

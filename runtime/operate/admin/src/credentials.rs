@@ -123,6 +123,7 @@ fn describe(state: &StateMachine, name: &CredentialName, wall_ms: u64) -> Option
         permissions: permissions.clone(),
         issued_at: time_text(*issued_ms),
         old_secret_expires_at: old_expires_ms.map(time_text),
-        instances: state.instances().filter(|(_, it)| it.credential == *name).count() as u64,
+        instances: state.instances().filter(|(_, it)| it.credential.as_ref() == Some(name)).count()
+            as u64,
     })
 }

@@ -26,7 +26,6 @@ use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::recorder::unreadable_states::UnreadableSummary;
 use crate::view::ClusterView;
 
-mod clients;
 pub(crate) mod retrying;
 pub(crate) mod seek;
 

@@ -34,7 +34,6 @@ mod metrics;
 mod problems;
 mod question;
 mod recorder;
-mod refused_clients;
 mod view;
 
 pub use admin::{Admin, NodeInternals};

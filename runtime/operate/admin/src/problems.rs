@@ -18,7 +18,6 @@ use crate::problems::instance::of_instances;
 use crate::problems::losses::EVENTS_LOST;
 use crate::problems::text::{count, problem};
 
-pub(crate) mod clients;
 pub(crate) mod cycle;
 pub(crate) mod disk;
 pub(crate) mod duplicates;

@@ -124,9 +124,6 @@ impl Admin {
         let mut problems = problems(&nodes, &instances, &groups, &bridges);
         problems.extend(self.retention_problems(&groups).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
-        for group in &groups {
-            problems.extend(self.client_problems(group, &view).await?);
-        }
         drop_explained(&mut problems);
         problems.extend(self.node.read_state(disk::used_up_shares).await?);
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;

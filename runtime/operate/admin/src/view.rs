@@ -16,7 +16,6 @@ use tidings_replica::{MemberStatus, Role};
 use tidings_types::id::NodeId;
 
 use crate::recorder::deliveries::DeliverySummary;
-use crate::refused_clients::Refusal;
 use crate::view::instance::InstanceView;
 
 pub(crate) mod instance;
@@ -43,8 +42,6 @@ pub(crate) struct LocalView {
     /// The open instances. `None` unless the node leads.
     pub(crate) instances: Option<Vec<InstanceView>>,
     pub(crate) bridges: Vec<BridgeInfo>,
-    /// The consumers over HTTP that it refuses, by group.
-    pub(crate) refusals: BTreeMap<String, Vec<Refusal>>,
     /// How each member of the cluster is doing. Only the leader knows that.
     pub(crate) members: Vec<MemberStatus>,
     /// The nodes to which it has a link.
@@ -133,12 +130,6 @@ impl ClusterView {
                 BridgeInfo { node, ..bridge.clone() }
             })
         })
-    }
-
-    /// The clients of a group that the nodes refuse.
-    pub(crate) fn refusals(&self, group: &str) -> impl Iterator<Item = &Refusal> {
-        let views = self.nodes.iter().filter(|view| view.node.state == "up");
-        views.filter_map(move |view| view.refusals.get(group)).flatten()
     }
 
     fn leader(&self) -> Option<&LocalView> {

@@ -29,8 +29,8 @@ pub(crate) enum Caller {
 pub(crate) enum Action {
     /// Publishes or emits to a topic.
     Publish(TopicName),
-    /// Leases the events of a group: of these topics, and of all topics that the group reads already.
-    Consume(GroupName, Vec<TopicName>),
+    /// Leases the events of a group, with all topics that the group reads. The leader checks further topics.
+    Consume(GroupName),
     /// Reads a group, or the state of one of its keys.
     ShowGroup(GroupName),
     /// Only shows a valid credential, as for the description of the API.
@@ -107,10 +107,9 @@ impl Caller {
         &self,
         node: &NodeHandle,
         n_events: usize,
-        emitter: Option<&GroupName>,
     ) -> Result<(), PublishError> {
         let Some(credential) = self.credential() else { return Ok(()) };
-        node.count_published(credential, n_events, emitter).await.map_err(|error| match error {
+        node.count_published(credential, n_events).await.map_err(|error| match error {
             CommandError::Refused(refused) => refused.into(),
             _ => PublishError::Unavailable,
         })
@@ -166,13 +165,11 @@ impl Caller {
             }
             Action::Publish(topic) => (!permissions.may_publish(&topic))
                 .then_some(Forbidden::Publish { credential, topic }),
-            Action::Consume(group, _) | Action::ShowGroup(group)
-                if !permissions.may_join(&group) =>
-            {
+            Action::Consume(group) | Action::ShowGroup(group) if !permissions.may_join(&group) => {
                 Some(Forbidden::Group { credential, group })
             }
-            Action::Consume(group, topics) => {
-                let mut topics = topics.into_iter().chain(read_topics);
+            Action::Consume(group) => {
+                let mut topics = read_topics.into_iter();
                 let topic = topics.find(|topic| !permissions.may_consume(&group, topic));
                 topic.map(|topic| match topic.is_internal() {
                     true => Forbidden::InternalTopic { topic },
@@ -193,7 +190,7 @@ fn invalid_secret() -> Problem {
 impl Action {
     const fn consumed_group(&self) -> Option<&GroupName> {
         match self {
-            Self::Consume(group, _) => Some(group),
+            Self::Consume(group) => Some(group),
             Self::Publish(_) | Self::ShowGroup(_) | Self::Authenticate => None,
         }
     }

@@ -8,7 +8,7 @@ use tidings_api::EmittedEvent;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish::RawPublisher;
-use tidings_node::http_consumers::LeasedEvent;
+use tidings_node::http_consumers::{Consumer, LeasedEvent};
 use tidings_node::service::headers::of_emitted;
 use tidings_node::telemetry::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
@@ -37,11 +37,11 @@ pub(crate) struct Emitted {
 }
 
 impl Emitted {
-    /// Adds an event that `group` emits while it handles `cause`.
+    /// Adds an event that a consumer emits while it handles `cause`.
     pub(crate) async fn push(
         &mut self,
         json: &RawValue,
-        (group, cause): (&GroupName, &LeasedEvent),
+        (Consumer { group, plan, .. }, cause): (&Consumer, &LeasedEvent),
         (node, caller): (&NodeHandle, &Caller),
     ) -> Result<(), Problem> {
         let EmittedEvent { topic } =
@@ -55,14 +55,21 @@ impl Emitted {
             caller.parse(node, json.get().len(), || read_one(json.get().as_bytes())).await?;
         let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
         let delay_ms = request.appended_ms(now_ms)? - now_ms;
-        let first = || DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
+        let first = || {
+            let ids = DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
+            if cause.delivery.given_up.is_some() { ids.for_dead_letter() } else { ids }
+        };
         let id = self.ids.get_or_insert_with(first).make(topic.as_str(), request.kind(), &mut id);
         let event = request.as_new(id, now_ms);
         let own = headers::parse(event.headers).unwrap_or_default().into_iter();
         let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let headers =
-            of_emitted((event.kind, &own, delay_ms), &cause.delivery, (group.as_str(), &[]))
-                .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
+        let propagated: Vec<_> = plan.propagated.iter().map(String::as_str).collect();
+        let headers = of_emitted(
+            (event.kind, &own, delay_ms),
+            &cause.delivery,
+            (group.as_str(), &propagated),
+        )
+        .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
         let mut event = NewEvent { headers: &headers, ..event };
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
@@ -83,7 +90,10 @@ impl Emitted {
             section.mark_scheduled();
         }
         section.push_with(&event, request.duplicate_check());
-        let n_bytes = self.n_bytes();
+        // A dead letter is stored in one transaction with the events of its reaction.
+        let dead_letter =
+            cause.delivery.given_up.as_ref().map(|_| cause.delivery.event.encoded_bytes());
+        let n_bytes = self.n_bytes() + dead_letter.unwrap_or_default();
         if TRANSACTION_BYTES_MAX < n_bytes {
             let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");
             return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
@@ -98,13 +108,16 @@ impl Emitted {
     /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
     pub(crate) async fn seal(
         self,
-        group: &GroupName,
+        (group, cause): (&GroupName, &LeasedEvent),
         (publisher, caller): (&RawPublisher, &Caller),
     ) -> Result<Vec<Bytes>, Problem> {
         let mut sealed = Vec::new();
         for ((name, is_scheduled), section) in self.sections {
             let topic = publisher.topic_on_behalf_of(&name, caller.credential()).await?;
-            if let Err(refused) = publisher.check_room(topic, is_scheduled) {
+            // A reaction to a dead letter is not repeated, so its events would be lost.
+            if cause.delivery.given_up.is_none()
+                && let Err(refused) = publisher.check_room(topic, is_scheduled)
+            {
                 let detail = format!("cannot emit an event to {name}: {refused}");
                 let code = error_codes::find(PublishError::from(refused).code());
                 return Err(Problem::new(code.unwrap_or(error_codes::PUBLISH_REFUSED), detail));

@@ -20,6 +20,7 @@ use tidings_node::error::CommandError;
 use tidings_node::http_consumers::{LeaseError, LeaseId};
 use tidings_node::lifecycle::instance::Secret;
 use tidings_types::codec::{decode, encode};
+use tidings_types::id::NodeId;
 
 use crate::api::Api;
 use crate::caller::Caller;
@@ -113,6 +114,34 @@ async fn ask_node_of_lease(
             Err(Problem::new(error_codes::NOT_PROPOSED, detail))
         }
         response => read_response(response?),
+    }
+}
+
+/// The head of a request whose handler may send it to the node that hosts its client.
+pub(crate) struct Forwardable(RequestHead);
+
+impl Forwardable {
+    /// `None` if the request comes from another node.
+    pub(crate) fn of(request: &Request) -> Option<Self> {
+        let head = || RequestHead {
+            method: request.method().to_string(),
+            uri: request.uri().to_string(),
+            content_type: content_type(request.headers()),
+            credential: Caller::of(request.extensions()).secret().map(Secret::expose),
+        };
+        request.extensions().get::<IsForwarded>().is_none().then(head).map(Self)
+    }
+
+    /// `None` if that node cannot be reached, or is unavailable.
+    pub(crate) async fn send(
+        &self,
+        api: &Api,
+        to: NodeId,
+        body: &impl Serialize,
+    ) -> Option<Response> {
+        let request = join(&self.0, &serde_json::to_vec(body).expect("it was read from JSON"));
+        let response = read_response(api.handle().forward_http_to(to, request).await.ok()?).ok()?;
+        (response.status() != StatusCode::SERVICE_UNAVAILABLE).then_some(response)
     }
 }
 

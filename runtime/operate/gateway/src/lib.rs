@@ -30,6 +30,7 @@ mod time_spec;
 
 mod params;
 
+mod consumer;
 mod emit;
 
 mod live;

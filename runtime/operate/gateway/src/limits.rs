@@ -53,7 +53,13 @@ pub const PAGE_KEYS_DEFAULT: usize = 100;
 pub const PAGE_KEYS_MAX: usize = 1_000;
 
 /// Events that a client may ask for in one lease.
-pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=32;
+pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
+/// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
+pub const FORWARDED_WAIT_MS: u64 = 2_000;
+/// The longest wait of a batch, as for Rust services.
+pub const BATCH_WAIT_MS: RangeInclusive<u64> = 0..=3_600_000;
+/// The back-offs in a plan: at most a year.
+pub const BACK_OFF_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
 /// How long a request for a lease may wait for an event.
 pub const LEASE_WAIT_MS: RangeInclusive<u64> = 0..=30_000;
 /// The default of that wait.

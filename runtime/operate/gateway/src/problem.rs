@@ -325,14 +325,13 @@ impl From<&LeaseError> for Problem {
     fn from(error: &LeaseError) -> Self {
         let code = match error {
             LeaseError::NoSuchTopic { .. } => error_codes::UNKNOWN_TOPIC,
-            LeaseError::AtBroker { .. }
-            | LeaseError::GroupOfService { .. }
-            | LeaseError::UnknownTopic { .. }
-            | LeaseError::UnknownType { .. } => error_codes::COMMAND_REFUSED,
+            LeaseError::AtBroker { .. } | LeaseError::GroupOfService { .. } => {
+                error_codes::COMMAND_REFUSED
+            }
             LeaseError::TooManyRequests { .. } => error_codes::TOO_MANY_REQUESTS,
             LeaseError::Draining => error_codes::STOPPING,
             LeaseError::Ended => error_codes::LEASE_ENDED,
-            LeaseError::NotInLease { .. } => error_codes::WRONG_SHAPE,
+            LeaseError::HostedBy(_) => error_codes::NOT_PROPOSED,
             LeaseError::Command(command) => return command.into(),
         };
         Self::new(code, error.to_string())

@@ -12,7 +12,7 @@ use tidings_api::{Endpoint, Permission};
 
 use crate::api::{
     Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
-    groups, leases, probes, publish, scheduled, schemas, services, state, topics,
+    groups, leases, probes, publish, reports, scheduled, schemas, services, state, topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -57,7 +57,8 @@ handlers! {
     ListScheduled: UpToDateNode, scheduled::list;
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;
-    Report: NodeOfLease, leases::report;
+    Report: NodeOfLease, reports::report;
+    StopClient: AnyNode, leases::stop_client;
     ListTopics: UpToDateNode, topics::list;
     CreateTopic: UpToDateNode, topics::create;
     ShowTopic: UpToDateNode, topics::show;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use tidings_node::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;
@@ -13,7 +14,6 @@ use crate::event::Event;
 use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
 use crate::publish::Publisher;
-use crate::row_edits::{RowEdit, RowEdits};
 
 /// Context of one delivery: the event's [`Metadata`], `emit` and the publisher.
 ///

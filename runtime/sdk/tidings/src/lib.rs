@@ -118,8 +118,6 @@ pub mod metadata;
 
 mod emit;
 
-mod row_edits;
-
 pub mod cx;
 
 pub mod batch;

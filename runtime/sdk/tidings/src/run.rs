@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::service::row_edits::RowEdits;
 use tidings_node::service::{BoxFuture, WorkerEvents};
 use tidings_node::telemetry::spans::Parent;
 use tracing::Instrument;
@@ -18,7 +19,6 @@ use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
 use crate::metadata::Metadata;
-use crate::row_edits::RowEdits;
 use crate::worker_context::WorkerContext;
 use tidings_admin::handler_journal::RunningBatch;
 

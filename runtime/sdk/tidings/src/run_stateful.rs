@@ -2,19 +2,15 @@
 //!
 //! A worker keeps no state between events, so a failed call has nothing to roll back.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
-use tidings_types::backoff::Backoff;
+use tidings_node::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_types::derived_id::DerivedIds;
-use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
-use tidings_types::timer::{FiredTimer, TIMER_TYPE};
+use tidings_types::timer::TIMER_TYPE;
 
-use crate::codec::Json;
 use crate::cx::Cx;
 use crate::emit::Emitted;
 use crate::event::{Event, decode_stored};
@@ -24,10 +20,6 @@ use crate::metadata::Metadata;
 use crate::run::{Runner, new_cx, run_from};
 use crate::state::{self, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
-
-/// The delays for an event whose state this process cannot read. The first ones are short, because during a
-/// deploy the next process may be a newer one.
-const UNREADABLE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// Erases the event type of a handler.
 pub(crate) fn runner<S: Stateful, E: Event>(
@@ -114,24 +106,6 @@ async fn handle<S: Stateful, E: Event>(
     result
 }
 
-fn row_of(delivery: &Delivery) -> Row {
-    let row = delivery.row.as_deref().cloned().expect("the group was created with its timer topic");
-    Row::parse(row).expect("the log accepts only valid rows")
-}
-
-/// Takes the timer of this event out of the row.
-///
-/// # Errors
-/// The result of the event, if the row no longer has that timer.
-fn take_fired(row: &mut Row, delivery: &Delivery) -> Result<(), DeliveryResult> {
-    let fired = Json::decode::<FiredTimer>(delivery.event.payload()).ok();
-    let fired = fired.filter(|fired| delivery.event.is_kind(fired.event_type()));
-    let idx = fired.and_then(|fired| row.timers.iter().position(|timer| fired.is_of(timer)));
-    let reason = || "the timer was cancelled or replaced".to_owned();
-    idx.map(|idx| drop(row.timers.remove(idx)))
-        .ok_or_else(|| DeliveryResult::Skipped { reason: reason() })
-}
-
 fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Handled {
     if cx.edits.sets_timer() && !worker_context.handles_timers {
         return Err(Failure::fatal(
@@ -167,18 +141,12 @@ async fn commit(
     })
 }
 
-/// The deploy is at fault and not the event, so it waits for as long as it takes.
 fn unreadable(
     worker_context: &WorkerContext,
     delivery: &Delivery,
     error: &UnreadableState,
 ) -> DeliveryResult {
-    let message = format!(
-        "{error}; the state is kept, and the key waits for a deploy that can read it or for \
-         `tidings state set --help`"
-    );
-    let after = UNREADABLE.delay_after(delivery.attempt - 1);
-    let result = DeliveryResult::Retry { after, class: FailureClass::UnreadableState, message };
+    let result = unreadable_state(delivery, &error.to_string());
     // The error text may quote the state.
     let shown = matches!(error, UnreadableState::Undecodable { .. }).then_some(
         "the state of the key cannot be decoded; see `tidings group show` for the reason",

@@ -24,9 +24,6 @@ use tidings_admin::handler_journal::RunningHandler;
 
 /// An instance renews the names of its topics this often.
 const UNKNOWN_TOPIC_DELAY: Duration = Duration::from_secs(1);
-/// The delays of an event whose handler emits to a topic without room.
-const ROOM_WAIT_MIN: Duration = Duration::from_secs(1);
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
@@ -111,10 +108,7 @@ impl WorkerContext {
             FailureAction::Fatal => events.fatal(delivery, message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
-            FailureAction::WaitForRoom => {
-                let after = (delivery.failing_for / 2).clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX);
-                DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
-            }
+            FailureAction::WaitForRoom => WorkerEvents::wait_for_room(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };
         self.log(delivery, &result, None);

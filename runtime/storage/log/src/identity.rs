@@ -28,7 +28,7 @@ use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
 /// Format version of all files in the directory. Other versions are refused.
-pub const FORMAT: u32 = 10;
+pub const FORMAT: u32 = 11;
 const MAGIC: u32 = 0x4E44_4954; // "TIDN"
 
 /// Owner of a data directory.

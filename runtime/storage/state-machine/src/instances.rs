@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::credential::Credential;
 use tidings_types::id::{Incarnation, InstanceNonce};
+use tidings_types::layout::command::InstanceHost;
 use tidings_types::name::CredentialName;
 
 /// All credentials. Each is shared between clones until it changes.
@@ -15,7 +16,10 @@ pub type Credentials = BTreeMap<CredentialName, Arc<Credential>>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Instance {
     pub incarnation: Incarnation,
-    pub credential: CredentialName,
+    /// `None` for a client over HTTP that has the rights of an operator.
+    pub credential: Option<CredentialName>,
     /// Proves that a connection comes from this instance. It must not be shown.
     pub nonce: InstanceNonce,
+    /// `None` if the instance is a process of its own.
+    pub host: Option<InstanceHost>,
 }

@@ -214,7 +214,9 @@ impl StateMachine {
         credential: &CredentialName,
         nonce: InstanceNonce,
     ) -> Option<(NodeId, Incarnation)> {
-        let is_it = |(_, it): &(_, &Instance)| it.nonce == nonce && it.credential == *credential;
+        let is_it = |(_, it): &(_, &Instance)| {
+            it.nonce == nonce && it.credential.as_ref() == Some(credential)
+        };
         self.instances().find(is_it).map(|(id, instance)| (id, instance.incarnation))
     }
 

@@ -85,7 +85,8 @@ impl Simulation {
                     (id, Some(Admission { id, incarnation, verifier }));
                 self.start_process(at);
             } else {
-                let command = Command::OpenInstance { credential, nonce };
+                let command =
+                    Command::OpenInstance { credential: Some(credential), nonce, host: None };
                 self.send_input(node, Input::Command { command, reply: Caller::Nobody });
                 self.run_process(node);
             }

@@ -174,9 +174,11 @@ pub enum Command {
     ChangeCredential { name: CredentialName, change: CredentialChange },
     /// Gives a service instance its id. The node that proposes it has checked the instance's secret.
     OpenInstance {
-        credential: CredentialName,
+        /// `None` for a client over HTTP that has the rights of an operator.
+        credential: Option<CredentialName>,
         /// A repeat with the same nonce gets the same id.
         nonce: InstanceNonce,
+        host: Option<InstanceHost>,
     },
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
     /// member lease has expired.
@@ -239,12 +241,7 @@ pub enum Command {
     },
     /// Counts the events of an HTTP request towards the publish rate of a credential. It never reaches the log:
     /// the leader replies at once.
-    CountPublished {
-        credential: CredentialName,
-        n_events: u32,
-        /// The group that has emitted the events. They are then never refused; the group is throttled instead.
-        emitter: Option<GroupId>,
-    },
+    CountPublished { credential: CredentialName, n_events: u32 },
 }
 
 /// A change to one credential. The order is persisted.
@@ -292,6 +289,15 @@ pub struct PoisonEvent {
     /// it knows all recorded crashes. So each crash counts once, and a further crash does not count
     /// if the event was delivered together with other events.
     pub n_crashes: u32,
+}
+
+/// The process of a node that runs an instance for a client over HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstanceHost {
+    pub node: NodeId,
+    pub incarnation: Incarnation,
+    /// A hash of the client's id, by which other nodes find its host. `None` if the client has no id.
+    pub client: Option<u64>,
 }
 
 /// Initial position of a group on a topic.

@@ -335,12 +335,12 @@ fn instances() -> impl Strategy<Value = Command> {
             .prop_map(move |it| Command::ChangeCredential { name: name(), change: rotate(it) }),
         any::<Vec<u8>>()
             .prop_map(move |command| Command::OnBehalfOf { credential: name(), command }),
-        (any::<u32>(), prop::option::of(group())).prop_map(move |(n_events, emitter)| {
-            Command::CountPublished { credential: name(), n_events, emitter }
-        }),
+        any::<u32>()
+            .prop_map(move |n_events| { Command::CountPublished { credential: name(), n_events } }),
         any::<[u8; 16]>().prop_map(move |it| Command::OpenInstance {
-            credential: name(),
-            nonce: InstanceNonce::new(it)
+            credential: Some(name()),
+            nonce: InstanceNonce::new(it),
+            host: None
         }),
         any::<(u32, u64)>().prop_map(|(number, start)| Command::CloseInstance {
             instance: NodeId::instance(number),

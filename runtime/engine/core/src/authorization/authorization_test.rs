@@ -41,8 +41,9 @@ impl Cluster {
         cluster.apply(Command::ChangeCredential { name: credential(), change });
         for number in [1, 2] {
             cluster.apply(Command::OpenInstance {
-                credential: credential(),
+                credential: Some(credential()),
                 nonce: InstanceNonce::new([number; 16]),
+                host: None,
             });
         }
         cluster.apply(Command::join(OWN, INSTANCE, cluster.incarnation(INSTANCE), 0));
@@ -221,7 +222,11 @@ fn an_instance_runs_only_its_own_commands() {
             released: Vec::new(),
         },
         Command::ChangeCredential { name: credential(), change: CredentialChange::Revoke },
-        Command::OpenInstance { credential: credential(), nonce: InstanceNonce::new([9; 16]) },
+        Command::OpenInstance {
+            credential: Some(credential()),
+            nonce: InstanceNonce::new([9; 16]),
+            host: None,
+        },
         create_group("billing", "orders", GroupStart::Replay),
     ];
     let as_others =

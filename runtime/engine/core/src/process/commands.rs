@@ -67,9 +67,8 @@ impl<R> Process<R> {
             Command::CancelScheduled { topic, id, key } => {
                 self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
             }
-            Command::CountPublished { credential, n_events, emitter } => {
-                let result = match self.count_published(now, &credential, (n_events, emitter), out)
-                {
+            Command::CountPublished { credential, n_events } => {
+                let result = match self.count_published(now, &credential, (n_events, None), out) {
                     Ok(()) => Ok(CommandReply::Done),
                     Err(exceeded) => Err(CommandFailure::Refused(exceeded.into())),
                 };
@@ -213,7 +212,7 @@ impl<R> Process<R> {
     }
 
     /// Removes the last process of this node from the groups that this process has not joined. It also
-    /// removes instances, which cannot reach a node without a failure detector.
+    /// removes the instances in other processes, which cannot reach a node without a failure detector.
     pub(super) fn leave_former_groups(&mut self, now: StepTime) {
         let is_due = self.leave_former_at.is_some_and(|at| at <= now.mono);
         let Some(replica) = self.replica.as_ref().filter(|_| is_due) else { return };
@@ -223,7 +222,8 @@ impl<R> Process<R> {
         self.leave_former_at = None;
         let (node, current) = (self.node, self.incarnation);
         let former = replica.state().memberships().filter(|&(_, member, incarnation)| {
-            member.is_instance() || (member == node && incarnation < current)
+            replica.state().instance(member).is_some_and(|it| it.host.is_none())
+                || (member == node && incarnation < current)
         });
         for (group, node, incarnation) in former.collect::<Vec<_>>() {
             self.propose_command(Command::LeaveGroup { group, node, incarnation });

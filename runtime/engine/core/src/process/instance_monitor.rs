@@ -12,6 +12,8 @@ use crate::authorization::Principal;
 
 /// How often the leader looks for silent instances and for withdrawn permissions.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The client of a hosted instance gets a new instance at another node, so nobody waits for the old instance.
+const HOSTED_SILENT_MAX: Duration = Duration::from_secs(3);
 
 /// The events of each group that were blamed for the crash of an instance.
 type CrashReports = BTreeMap<GroupId, Vec<PoisonEvent>>;
@@ -81,7 +83,12 @@ impl InstanceMonitor {
 
     /// Finds the instances that are [barred](Self::is_barred), and returns the commands that close silent
     /// instances. The commands are repeated until they are applied.
-    pub(super) fn check(&mut self, now: Duration, state: &StateMachine) -> Vec<Command> {
+    pub(super) fn check(
+        &mut self,
+        now: Duration,
+        leader: (NodeId, Incarnation),
+        state: &StateMachine,
+    ) -> Vec<Command> {
         if now < self.check_at {
             return Vec::new();
         }
@@ -94,8 +101,9 @@ impl InstanceMonitor {
         self.n_silent_checks = open.map(count).collect();
         self.crash_reports.retain(|&process, _| state.is_open(process));
         let silent = self.n_silent_checks.iter();
-        let silent =
-            silent.filter(|&(_, &n_checks)| INSTANCE_SILENT_MAX < n_checks * CHECK_INTERVAL);
+        let silent = silent.filter(|&(&(id, _), &n_checks)| {
+            is_gone((id, n_checks * CHECK_INTERVAL), leader, state)
+        });
         let closes = silent
             .map(|(&(instance, incarnation), _)| Command::CloseInstance { instance, incarnation });
         let is_forbidden = |&(group, node, _): &(GroupId, NodeId, Incarnation)| {
@@ -103,5 +111,22 @@ impl InstanceMonitor {
         };
         self.barred = state.memberships().filter(is_forbidden).map(|(_, node, _)| node).collect();
         closes.collect()
+    }
+}
+
+/// Whether an instance that has had no link for this time is closed.
+fn is_gone(
+    (id, silent): (NodeId, Duration),
+    (leader, incarnation): (NodeId, Incarnation),
+    state: &StateMachine,
+) -> bool {
+    match state.instance(id).and_then(|instance| instance.host) {
+        _ if INSTANCE_SILENT_MAX < silent => true,
+        Some(host) if host.node == leader && host.incarnation < incarnation => true,
+        // The failure detector knows when its member lease has expired.
+        Some(_) => {
+            HOSTED_SILENT_MAX < silent && state.memberships().all(|(_, member, _)| member != id)
+        }
+        None => false,
     }
 }

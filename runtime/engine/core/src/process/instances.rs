@@ -69,6 +69,7 @@ impl<R> Process<R> {
             {
                 return;
             }
+            message if self.acts_for_operator(from) => Ok(Verdict::Allow(message)),
             message => {
                 let principal = self.replica().and_then(|it| Principal::of(it.state(), from));
                 principal.ok_or(BadMessage::NotOpen).and_then(|it| it.authorize(message))
@@ -82,6 +83,12 @@ impl<R> Process<R> {
             Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }),
             Err(reason) => out.push(Output::CloseLink { peer: from, reason }),
         }
+    }
+
+    /// Only a node can open an instance without a credential, and that node runs it.
+    fn acts_for_operator(&self, id: NodeId) -> bool {
+        let instance = self.replica().and_then(|replica| replica.state().instance(id));
+        instance.is_some_and(|instance| instance.credential.is_none())
     }
 
     /// A silent member is about to be removed from a group. If it has crashed, one of the events that it has
@@ -109,7 +116,9 @@ impl<R> Process<R> {
         else {
             return;
         };
-        for command in self.instances.check(now.mono, replica.state()) {
+        for command in
+            self.instances.check(now.mono, (self.node, self.incarnation), replica.state())
+        {
             self.propose_command(command);
         }
     }

@@ -47,7 +47,7 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) -> Option<Message> {
         let state = self.replica()?.state();
-        let credential = &state.instance(from)?.credential;
+        let credential = state.instance(from)?.credential.as_ref()?;
         let credential = state.publish_rate(credential).map(|_| credential.clone())?;
         let mut count = |n_events, emitter| {
             self.count_published(now, &credential, (n_events, emitter), out).err()

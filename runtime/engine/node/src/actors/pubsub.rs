@@ -153,6 +153,9 @@ impl PubSubActor {
             }
             ToPubSub::Link(event) => self.link_event(myself, event, state),
             ToPubSub::Instance(link, event) => self.instance_event(myself, (link, event), state),
+            ToPubSub::FromHosted(link, event) => {
+                self.relayed_event(myself, (self.shared.identity.node, link, event), state);
+            }
             ToPubSub::AskLeader(request, port) => self.ask_leader(request, port, state),
             ToPubSub::AskPeer(peer, request, port) => self.ask_peer((peer, request), port, state),
             ToPubSub::WaitUntilApplied(index, port) => state.peers.wait_until_applied(index, port),
@@ -188,7 +191,7 @@ impl PubSubActor {
             }
             ToPubSub::Inspect(query) => query(&state.process),
         }
-        if state.process.is_drained() {
+        if state.process.is_drained() && !self.shared.relay.hosts_instances() {
             state.drain_ports.drain(..).for_each(|port| send_reply(port, ()));
             if !self.shared.is_drained.swap(true, Ordering::Relaxed) {
                 self.leave(true, state);
@@ -265,6 +268,7 @@ impl PubSubActor {
                 .uplink
                 .iter()
                 .for_each(|uplink| uplink.set_has_leader(leader != Leader::Unknown));
+            self.link_hosted_instances();
         }
         let (earlier, end) = (self.shared.member_lease.end(), state.process.member_lease_end());
         if earlier != end {

@@ -2,7 +2,7 @@
 
 use tidings_link::instances::Secret;
 use tidings_types::layout::command::Command;
-use tidings_types::name::{CredentialName, GroupName};
+use tidings_types::name::CredentialName;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
@@ -25,8 +25,8 @@ impl NodeHandle {
         self.shared.credentials.revoked(secret, &*self.shared.clock).await;
     }
 
-    /// Counts events towards the publish rate of a credential, before they are stored. `emitter` is the group that
-    /// emits them. It asks the leader only if the credential has a rate.
+    /// Counts events towards the publish rate of a credential, before they are stored. It asks the leader only if
+    /// the credential has a rate.
     ///
     /// # Errors
     /// [`CommandError::Refused`] if published events exceed the rate. Other errors if no leader has answered.
@@ -34,18 +34,13 @@ impl NodeHandle {
         &self,
         credential: &CredentialName,
         n_events: usize,
-        emitter: Option<&GroupName>,
     ) -> Result<(), CommandError> {
         let rate =
             self.shared.credentials.get(credential).and_then(|it| it.permissions.publish_rate);
         if rate.is_none() || n_events == 0 {
             return Ok(());
         }
-        let emitter = match emitter.cloned() {
-            Some(name) => self.read_state(move |state| Some(state.group(&name)?.id)).await?,
-            None => None,
-        };
         let (credential, n_events) = (credential.clone(), n_events.try_into().unwrap_or(u32::MAX));
-        self.commands.run(Command::CountPublished { credential, n_events, emitter }).await.map(drop)
+        self.commands.run(Command::CountPublished { credential, n_events }).await.map(drop)
     }
 }

@@ -272,7 +272,7 @@ fn services(shared: &Shared, blockage: &Blockage) -> BTreeMap<String, ServiceSum
             kinds: service.kinds.clone(),
             ignored: service.ignored.clone(),
             blocked_by: blockage.blocked_by(group),
-            undecodable: shared.decode_failures.get(group).map(|it| it.list()).unwrap_or_default(),
+            undecodable: service.decode_failures.list(),
         };
         (group.to_string(), summary)
     };

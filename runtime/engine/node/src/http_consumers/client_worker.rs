@@ -1,35 +1,55 @@
-//! A worker whose handler is a client: it starts an event for a lease, and finishes it with the client's outcome.
+//! A worker whose handler is a client: it lends its batch to the client, and finishes it with the client's outcomes.
 //!
 //! It is no actor, because it runs no code of users. The PubSub actor cannot tell it from other workers.
 
+use std::collections::BTreeMap;
+use std::mem;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tidings_core::supervision::Restart;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, WorkerId};
-use tidings_types::layout::acks::FailureClass;
+use tidings_types::limits::BATCH_WORK;
 use tidings_types::seam::SplitMix;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::actors::supervisor::child::notify;
 use crate::handle::NodeHandle;
-use crate::http_consumers::request::Outcome;
+use crate::http_consumers::request::{Consumer, LeasedEvent, Outcome};
+use crate::http_consumers::rules::Rules;
+use crate::http_consumers::run::{Run, Step};
 use crate::messages::report_sender::ReportSender;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::messages::worker_inbox::{InboxOwner, WorkerInbox};
 use crate::service::policy::HandlerPolicy;
-use crate::service::worker_events::{WorkerEvents, WorkerParts};
+use crate::service::row_edits::row_of;
+use crate::service::worker_events::WorkerParts;
 use crate::shared::running_file::RunningFile;
 use crate::shared::service_registry::{ChildState, ChildStatus};
+use crate::telemetry::spans::{self, ProcessSpans};
 
 pub(super) struct ClientWorker {
+    /// The publisher is the node's, and all other parts are the hosted instance's.
     parts: WorkerParts,
-    events: WorkerEvents,
+    consumer: Arc<Consumer>,
     status: ChildStatus,
+    /// The batch has left the inbox, because the node cannot know which of its events have started.
+    run: Option<Run<Outcome>>,
+    lent_at: Duration,
+    /// The spans of the leased events by position, if the node traces.
+    spans: BTreeMap<usize, ProcessSpans>,
 }
 
-/// Tells the task of the group which worker has work: once for each batch, and for each renewed member lease.
+/// A batch that a worker could lend.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Offer {
+    pub(super) n_events: usize,
+    pub(super) is_retry: bool,
+}
+
+/// Tells the task which worker has work: once for each batch, and for each renewed member lease.
 #[derive(Debug)]
 struct Doorbell(WorkerId, UnboundedSender<WorkerId>);
 
@@ -41,14 +61,14 @@ impl InboxOwner for Doorbell {
 }
 
 impl ClientWorker {
-    /// Starts a worker. Its id is sent to `doorbell` whenever it may have an event.
+    /// Starts a worker of an instance that `node` hosts. Its id is sent to `doorbell` whenever it may have a batch.
     pub(super) fn start(
-        node: &NodeHandle,
-        (group, worker): (GroupId, WorkerId),
+        (node, instance): (&NodeHandle, &NodeHandle),
+        (consumer, group, worker): (Arc<Consumer>, GroupId, WorkerId),
         doorbell: UnboundedSender<WorkerId>,
         seed: u64,
     ) -> Self {
-        let (shared, pubsub) = (&node.shared, &node.commands.pubsub);
+        let (shared, pubsub) = (&instance.shared, &instance.commands.pubsub);
         let inbox = Arc::new(WorkerInbox::new());
         inbox.worker_started(Doorbell(worker, doorbell));
         let parts = WorkerParts {
@@ -59,7 +79,7 @@ impl ClientWorker {
             reports: ReportSender::new(group, pubsub.clone()),
             member_lease: Arc::clone(&shared.member_lease),
             policy: Arc::new(|_| HandlerPolicy::default()),
-            decode_failures: Arc::default(),
+            decode_failures: shared.registry.decode_failures(&consumer.group),
             clock: Arc::clone(&shared.clock),
             publisher: node.publisher(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),
@@ -69,58 +89,121 @@ impl ClientWorker {
             name: format!("worker {}", worker.get()),
             restart: Restart::Temporary,
             state: ChildState::Running,
-            since: node.now(),
+            since: instance.now(),
             n_restarts: 0,
             last_reason: None,
             inbox: Some(Arc::clone(&inbox)),
         };
         notify(pubsub, ToPubSub::WorkerUp { group, worker, inbox });
-        Self { events: WorkerEvents::new(parts.clone()), parts, status }
+        Self { parts, consumer, status, run: None, lent_at: Duration::ZERO, spans: BTreeMap::new() }
     }
 
     pub(super) fn status(&self) -> ChildStatus {
         self.status.clone()
     }
 
-    /// The event that it would start next.
-    pub(super) fn peek(&self) -> Option<Delivery> {
-        self.events.peek()
+    /// `None` if its batch was recalled, or if the leader has not confirmed the instance as a member.
+    pub(super) fn offer(&self, now: Duration) -> Option<Offer> {
+        self.parts.inbox.with_batches(|batches| {
+            let first = batches.peek().filter(|_| self.parts.member_lease.is_valid(now))?;
+            Some(Offer { n_events: batches.n_held(), is_retry: 1 < first.attempt })
+        })
     }
 
-    /// Returns `None` if the event was recalled, or if the leader has not confirmed this node as a member.
-    pub(super) fn start_event(&mut self) -> Option<Delivery> {
-        self.events.begin_batch();
-        self.events.next()
-    }
-
-    pub(super) fn finish(&mut self, delivery: &Delivery, outcome: Outcome) {
-        let events = &mut self.events;
-        let result = match outcome {
-            Outcome::Ack { emitted } if emitted.is_empty() => DeliveryResult::Done,
-            Outcome::Ack { emitted } => DeliveryResult::DoneEmitting(emitted),
-            Outcome::Retry { error, delay: Some(delay) } => events.retry_in(delivery, delay, error),
-            Outcome::Retry { error, .. } => events.failed(delivery, FailureClass::Error, error),
-            Outcome::DeadLetter { error } => events.fatal(delivery, error),
-            Outcome::Skip { reason } => DeliveryResult::Skipped { reason },
-            Outcome::NotStarted => DeliveryResult::NotStarted,
+    /// Takes the batch out of the inbox, and returns the events that need a handler. Further events return to the
+    /// leader. Without such events, the batch has ended.
+    pub(super) fn lend(&mut self, n_events_max: usize, now: Duration) -> Vec<LeasedEvent> {
+        let batches = self.parts.inbox.with_batches(mem::take);
+        let rules = Rules { consumer: &self.consumer, parts: &self.parts };
+        let (mut leased, mut position) = (Vec::new(), 0);
+        // The current key, its row until an event is leased with it, and whether its further events must return.
+        let (mut key, mut row, mut is_blocked) = (None, None, false);
+        let first_step = |delivery: &Delivery| {
+            if key.replace(delivery.event.key_hash) != Some(delivery.event.key_hash) {
+                (row, is_blocked) = (delivery.row.is_some().then(|| row_of(delivery)), false);
+            }
+            let step = match rules.admit(delivery, row.as_ref()) {
+                _ if is_blocked || leased.len() == n_events_max => Step::Released,
+                Ok(topic) => {
+                    let (delivery, row, worker) = (delivery.clone(), row.take(), self.parts.worker);
+                    leased.push(LeasedEvent {
+                        topic: topic.into(),
+                        delivery,
+                        row,
+                        worker,
+                        position,
+                    });
+                    Step::Leased
+                }
+                Err((DeliveryResult::NotStarted, _)) => Step::Released,
+                Err(ending) => Step::Decided(ending),
+            };
+            is_blocked = match &step {
+                Step::Decided((result, new_row)) => !result.is_success() || new_row.is_some(),
+                step => matches!(step, Step::Released),
+            };
+            position += 1;
+            step
         };
-        events.finish_all(vec![result]);
-    }
-
-    /// Counts a failed attempt for the running event.
-    pub(super) fn time_out(&mut self, delivery: &Delivery, message: String) {
-        let result = self.events.failed(delivery, FailureClass::Timeout, message);
-        self.events.finish_all(vec![result]);
-    }
-
-    /// Stops the worker. Its unstarted events return to the leader.
-    pub(super) fn stop(self, node: &NodeHandle) {
-        let WorkerParts { worker, inbox, reports, slot, .. } = self.parts;
-        if let Some(report) =
-            inbox.worker_ended(node.now(), |_, _| DeliveryResult::NotStarted).report
-        {
-            reports.send(worker, report);
+        (self.run, self.lent_at) =
+            ((!batches.is_idle()).then(|| Run::new(batches, first_step)), now);
+        for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
+            let span = self.spans.entry(event.position).or_insert_with(ProcessSpans::new);
+            span.start(|| self.consumer.group.to_string(), &event.topic, &mut event.delivery);
         }
-        node.commands.tell(Input::Member(member::Input::WorkerDown { group: slot.group, worker }));
+        self.advance(now);
+        leased
+    }
+
+    /// Takes the outcome of a leased event. [`Self::advance`] applies it.
+    pub(super) fn set_outcome(
+        &mut self,
+        event: &LeasedEvent,
+        (outcome, duration): (Outcome, Option<Duration>),
+        now: Duration,
+    ) {
+        let lent_for = now.saturating_sub(self.lent_at);
+        let step = match outcome {
+            Outcome::Release => Step::Released,
+            outcome => Step::Reported(outcome, duration.map_or(lent_for, |it| it.min(lent_for))),
+        };
+        self.run.as_mut().expect("a run lasts while an event is leased").set(event.position, step);
+    }
+
+    /// Reports the outcomes whose turn has come. Returns whether the batch has ended.
+    pub(super) fn advance(&mut self, now: Duration) -> bool {
+        let (Some(run), parts) = (&mut self.run, &self.parts) else { return true };
+        let rules = Rules { consumer: &self.consumer, parts };
+        let end = |position, delivery: &Delivery, outcome| {
+            let (result, row) = rules.end(delivery, outcome);
+            parts.decode_failures.record(&delivery.event, &result, &*parts.clock);
+            self.spans.remove(&position).iter_mut().for_each(|span| span.end(&result));
+            (result, row)
+        };
+        let Some(mut report) = run.advance(end) else { return false };
+        // The leader sizes the next batches by this duration.
+        if 0 < report.n_returned {
+            report.duration = now.saturating_sub(self.lent_at);
+        } else if self.consumer.plan.workers.is_none() && !report.duration.is_zero() {
+            report.duration = report.duration.max(BATCH_WORK * report.outcomes.len() as u32);
+        }
+        if report.is_last {
+            self.run = None;
+            mem::take(&mut self.spans)
+                .values_mut()
+                .for_each(|it| it.end(&DeliveryResult::NotStarted));
+        }
+        parts.reports.send(parts.worker, report);
+        self.run.is_none()
+    }
+
+    /// Stops a worker that has no run. The batch in its inbox returns to the leader.
+    pub(super) fn stop(self, instance: &NodeHandle) {
+        let WorkerParts { worker, inbox, reports, slot, .. } = self.parts;
+        let ended = inbox.worker_ended(instance.now(), |_, _| DeliveryResult::NotStarted);
+        ended.report.into_iter().for_each(|report| reports.send(worker, report));
+        instance
+            .commands
+            .tell(Input::Member(member::Input::WorkerDown { group: slot.group, worker }));
     }
 }

@@ -1,291 +1,323 @@
-//! The lease table of one group: it grants and expires leases, and says how many workers the node needs.
-//!
-//! A worker holds one event at a time, and the leader gives events only to free workers. So the node has one
-//! worker for each leased event, and one for each event that a waiting request could take.
+//! The leases of one consumer: it grants them from the batches of its workers, takes their outcomes, and ends them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tidings_types::id::WorkerId;
+use tidings_core::worker_batches::Delivery;
+use tidings_types::id::{GroupId, WorkerId};
+use tidings_types::layout::command::PoisonEvent;
+use tidings_types::name::TopicName;
+use tidings_types::seam::{Rng, SplitMix};
+use tokio::sync::mpsc::UnboundedSender;
 
-use crate::http_consumers::request::{Holder, LeaseTerms, WAITING_REQUESTS_MAX};
+use crate::handle::NodeHandle;
+use crate::http_consumers::client_worker::{ClientWorker, Offer};
+use crate::http_consumers::demand::{Demand, Resize};
+use crate::http_consumers::request::{
+    Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
+    LeasedEvent, Outcome, Reply,
+};
 
-/// The most workers of one group on one node, and so the most leased events.
-const WORKERS_MAX: usize = 1_024;
-/// How long an event waits for more events, if the request could take more.
-const FILL_WAIT: Duration = Duration::from_millis(5);
-/// How long workers are kept without a request. A client that asks again at once finds its next events here.
-const SURPLUS_WAIT: Duration = Duration::from_millis(50);
-/// The shortest wait of a request. The leader needs a moment to deliver to new workers.
-const WAIT_MIN: Duration = Duration::from_millis(100);
+/// A lease with this many bytes of events and states takes no further batch.
+const LEASE_BYTES: usize = 2 << 20;
+/// A client with workers sends a heartbeat each second. If its connection has ended, its leases last only this long.
+const DISCONNECTED_LEASE: Duration = Duration::from_secs(3);
 
-/// The requests, leases and workers of one group. `R` replies to a request, and `E` is a leased event.
-#[derive(Debug)]
-pub(super) struct LeaseTable<R, E> {
-    workers: BTreeSet<WorkerId>,
-    /// The workers whose event is leased.
-    busy: BTreeSet<WorkerId>,
-    /// The workers whose event waits for a request, oldest first.
-    offers: VecDeque<Offer>,
-    /// Oldest first.
-    waiting: VecDeque<Waiting<R>>,
-    leases: BTreeMap<u128, OpenLease<E>>,
-    /// Since when there are more workers than needed.
-    surplus_since: Option<Duration>,
+/// A consumer as a member of its group.
+pub(super) struct Membership<'a> {
+    pub(super) node: &'a NodeHandle,
+    /// The instance that the node hosts for the client.
+    pub(super) instance: &'a NodeHandle,
+    pub(super) consumer: &'a Arc<Consumer>,
+    pub(super) group: GroupId,
+    /// The id of the consumer's task.
+    pub(super) task: u64,
 }
 
-#[derive(Debug)]
-struct Offer {
-    worker: WorkerId,
-    is_retry: bool,
-    since: Duration,
+pub(super) struct LeaseTable<'a> {
+    member: &'a Membership<'a>,
+    demand: Demand<(Reply<Grant>, Holder)>,
+    workers: BTreeMap<WorkerId, ClientWorker>,
+    leases: BTreeMap<u64, OpenLease>,
+    doorbell: UnboundedSender<WorkerId>,
+    rng: SplitMix,
+    /// See [`Grant::is_catching_up`].
+    pub(super) is_catching_up: bool,
 }
 
-/// A request without a reply.
-#[derive(Debug)]
-pub(super) struct Waiting<R> {
-    pub(super) reply: R,
-    pub(super) terms: LeaseTerms,
-    until: Duration,
-}
-
-#[derive(Debug)]
-pub(super) struct OpenLease<E> {
-    /// The events without an outcome.
-    pub(super) events: BTreeMap<WorkerId, E>,
-    pub(super) duration: Duration,
-    pub(super) holder: Holder,
+struct OpenLease {
+    lease: Arc<Lease>,
+    /// The indices of the events without an outcome.
+    open: BTreeSet<usize>,
+    duration: Duration,
+    holder: Holder,
     expires_at: Duration,
 }
 
-/// The workers that the node has to start and to stop.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Resize {
-    pub(super) added: Vec<WorkerId>,
-    pub(super) removed: Vec<WorkerId>,
-}
-
-impl<R, E> LeaseTable<R, E> {
-    pub(super) const fn new() -> Self {
+// A reply fails only if its client has disconnected.
+impl<'a> LeaseTable<'a> {
+    pub(super) fn new(member: &'a Membership<'a>, doorbell: UnboundedSender<WorkerId>) -> Self {
         Self {
-            workers: BTreeSet::new(),
-            busy: BTreeSet::new(),
-            offers: VecDeque::new(),
-            waiting: VecDeque::new(),
+            member,
+            demand: Demand::new(member.consumer.plan.workers),
+            workers: BTreeMap::new(),
             leases: BTreeMap::new(),
-            surplus_since: None,
+            doorbell,
+            rng: SplitMix::new(getrandom::u64().expect("the node got random bytes at its start")),
+            is_catching_up: member.consumer.plan.is_broadcast,
         }
     }
 
-    /// Whether it has no request, no lease and no worker.
+    /// Whether no request waits and no event is leased.
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.workers.is_empty()
+        self.demand.is_empty()
     }
 
-    /// Queues a request. Returns its reply if too many requests wait.
-    pub(super) fn wait(&mut self, reply: R, terms: LeaseTerms, now: Duration) -> Result<(), R> {
-        if WAITING_REQUESTS_MAX <= self.waiting.len() {
-            return Err(reply);
-        }
-        self.waiting.push_back(Waiting { reply, terms, until: now + terms.wait.max(WAIT_MIN) });
-        Ok(())
+    /// When [`Self::advance`] has work, unless an input comes first.
+    pub(super) fn wake_at(&self) -> Option<Duration> {
+        self.demand.wake_at()
     }
 
-    /// Takes out the requests that have waited long enough, and the requests that `is_void` selects.
-    pub(super) fn end_waits(&mut self, now: Duration, is_void: impl Fn(&R) -> bool) -> Vec<R> {
-        let has_ended = |request: &Waiting<R>| request.until <= now || is_void(&request.reply);
-        let ended: VecDeque<_>;
-        (ended, self.waiting) = self.waiting.drain(..).partition(has_ended);
-        ended.into_iter().map(|request| request.reply).collect()
-    }
-
-    /// A worker has an event that it could start.
-    pub(super) fn offer(&mut self, worker: WorkerId, is_retry: bool, now: Duration) {
-        let is_free = self.workers.contains(&worker) && !self.busy.contains(&worker);
-        if is_free && !self.has_offer(worker) {
-            self.offers.push_back(Offer { worker, is_retry, since: now });
-        }
-    }
-
-    /// Takes out the oldest request together with the workers whose events it gets.
-    ///
-    /// An event that has failed before is leased alone: it may have killed its client, and other events must
-    /// not lose their attempts because of it.
-    pub(super) fn next_grant(&mut self, now: Duration) -> Option<(Waiting<R>, Vec<WorkerId>)> {
-        let (n_wanted, oldest) = (self.waiting.front()?.terms.n_events_max, self.offers.front()?);
-        let n_first_attempts = self.offers.iter().take_while(|offer| !offer.is_retry).count();
-        let n_events = n_first_attempts.clamp(1, n_wanted);
-        let may_fill = n_events < n_wanted && n_first_attempts == self.offers.len();
-        if may_fill && now < oldest.since + FILL_WAIT {
-            return None;
-        }
-        let workers = self.offers.drain(..n_events).map(|offer| offer.worker).collect();
-        Some((self.waiting.pop_front()?, workers))
-    }
-
-    /// The workers of a grant had no event any more, so its request continues to wait.
-    pub(super) fn put_back(&mut self, request: Waiting<R>) {
-        self.waiting.push_front(request);
-    }
-
-    pub(super) fn open(
+    pub(super) fn wait(
         &mut self,
-        (number, duration, holder): (u128, Duration, Holder),
-        events: BTreeMap<WorkerId, E>,
+        request: (Reply<Grant>, Holder),
+        terms: LeaseTerms,
         now: Duration,
     ) {
-        self.busy.extend(events.keys());
-        self.leases
-            .insert(number, OpenLease { events, duration, holder, expires_at: now + duration });
+        if let Err((reply, _)) = self.demand.wait(request, terms, now) {
+            let group = self.member.consumer.group.clone();
+            let _ = reply.send(Err(LeaseError::TooManyRequests { group }));
+        }
     }
 
-    pub(super) fn lease(&self, number: u128) -> Option<&OpenLease<E>> {
-        self.leases.get(&number)
+    /// The doorbell of a worker has rung.
+    pub(super) fn offer(&mut self, worker: WorkerId, now: Duration) {
+        if self.workers.get(&worker).is_some_and(|it| it.offer(now).is_some()) {
+            self.demand.offer(worker, now);
+        }
     }
 
-    /// Extends a lease, and takes out the events of these workers. A lease ends with its last event.
-    pub(super) fn report(&mut self, number: u128, workers: &[WorkerId], now: Duration) -> Vec<E> {
-        let Some(lease) = self.leases.get_mut(&number) else { return Vec::new() };
-        lease.expires_at = now + lease.duration;
-        let mut events = Vec::new();
-        for worker in workers {
-            if let Some(event) = lease.events.remove(worker) {
-                self.busy.remove(worker);
-                events.push(event);
+    /// Answers the requests that are due, and adapts the number of workers.
+    pub(super) fn advance(&mut self, now: Duration) {
+        for (reply, _) in self.demand.end_waits(now, |(reply, _)| reply.is_closed()) {
+            if reply.send(Ok(self.answer(None))).is_err() {
+                self.disconnected(now);
             }
         }
-        if lease.events.is_empty() {
-            self.leases.remove(&number);
+        // A request needs its workers even if it is answered at once.
+        self.resize(now);
+        self.grant(now);
+        self.resize(now);
+    }
+
+    /// Answers all waiting requests with an error, or without events.
+    pub(super) fn end_waits(&mut self, error: Option<&LeaseError>, now: Duration) {
+        for (reply, _) in self.demand.end_waits(now, |_| true) {
+            let _ = reply.send(error.cloned().map_or_else(|| Ok(self.answer(None)), Err));
+        }
+    }
+
+    pub(super) fn find(&self, number: u64) -> Result<Arc<Lease>, LeaseError> {
+        self.leases.get(&number).map(|it| Arc::clone(&it.lease)).ok_or(LeaseError::Ended)
+    }
+
+    /// Takes outcomes, and extends their lease, which follows its client to a new secret.
+    pub(super) fn report(
+        &mut self,
+        (number, holder): (u64, Holder),
+        outcomes: Vec<EventOutcome>,
+        now: Duration,
+    ) -> Result<LeaseState, LeaseError> {
+        let mut lease = self.leases.remove(&number).ok_or(LeaseError::Ended)?;
+        self.finish(&mut lease, outcomes, now);
+        let state = LeaseState { n_open: lease.open.len(), expires_in: lease.duration };
+        if 0 < state.n_open {
+            self.leases
+                .insert(number, OpenLease { holder, expires_at: now + lease.duration, ..lease });
+        }
+        Ok(state)
+    }
+
+    /// The open events of the leases that have expired.
+    pub(super) fn expired_events(&self, now: Duration) -> Vec<PoisonEvent> {
+        let suspect = |event: &LeasedEvent| {
+            let Delivery { topic, offset, n_crashes, .. } = event.delivery;
+            PoisonEvent { group: self.member.group, topic, offset, n_crashes }
+        };
+        let expired = self.leases.values().filter(|lease| lease.expires_at <= now);
+        expired.flat_map(OpenLease::open_events).map(suspect).collect()
+    }
+
+    /// Ends the leases that have expired. A single event has failed an attempt, but the node cannot know which event
+    /// of a run has started.
+    pub(super) fn expire(&mut self, now: Duration) {
+        let workers = self.member.consumer.plan.workers;
+        let outcome = |lease: &OpenLease| match workers {
+            Some(_) => Outcome::Release,
+            None => Outcome::Timeout(format!(
+                "the lease expired: no report came for {:?}",
+                lease.duration
+            )),
+        };
+        self.end_leases(|lease| lease.expires_at <= now, outcome, now);
+    }
+
+    /// Ends all leases. Their events lose no attempt.
+    pub(super) fn release_all(&mut self, now: Duration) {
+        self.end_leases(|_| true, |_| Outcome::Release, now);
+    }
+
+    /// Ends the leases whose holders could no longer get their events.
+    pub(super) fn release_forbidden(&mut self, now: Duration) {
+        let Membership { node, consumer, .. } = self.member;
+        let is_forbidden = |lease: &OpenLease| {
+            let Some(secret) = &lease.holder else { return false };
+            node.shared.credentials.authenticate(secret, node.wall_ms()).is_none_or(|credential| {
+                let mut topics =
+                    lease.open_events().flat_map(|event| TopicName::new(&*event.topic));
+                topics.any(|topic| !credential.permissions.may_consume(&consumer.group, &topic))
+            })
+        };
+        self.end_leases(is_forbidden, |_| Outcome::Release, now);
+    }
+
+    /// Ends all leases and workers. The waiting requests are dropped, so that they look for a new task.
+    pub(super) fn close(mut self, now: Duration) {
+        self.release_all(now);
+        self.workers.into_values().for_each(|worker| worker.stop(self.member.instance));
+    }
+
+    fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
+        Grant { instance: self.member.instance.id(), is_catching_up: self.is_catching_up, lease }
+    }
+
+    /// The client has probably crashed, and the keys of its leases should not wait for long.
+    fn disconnected(&mut self, now: Duration) {
+        let Consumer { client, plan, .. } = &**self.member.consumer;
+        if client.id.is_some() && plan.workers.is_some() {
+            let latest =
+                now + DISCONNECTED_LEASE * self.member.node.shared.timeout_factor.unwrap_or(1);
+            self.leases.values_mut().for_each(|it| it.expires_at = it.expires_at.min(latest));
+        }
+    }
+
+    fn grant(&mut self, now: Duration) {
+        let &Membership { node, consumer, task, .. } = self.member;
+        while let Some(request) = self.demand.next_request(now) {
+            let events = self.take_events(request.terms.n_events_max, now);
+            if events.is_empty() {
+                return self.demand.put_back(request);
+            }
+            let (number, open) = (self.rng.next_u64(), (0..events.len()).collect());
+            let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
+            let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
+            let ((reply, holder), duration) = (request.reply, request.terms.duration);
+            let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
+            self.leases.insert(
+                number,
+                OpenLease { lease, open, duration, holder, expires_at: now + duration },
+            );
+            if sent.is_err() {
+                self.end_leases(|it| it.lease.id.number == number, |_| Outcome::Release, now);
+                self.disconnected(now);
+            }
+        }
+    }
+
+    /// Takes whole batches while they fit into a lease.
+    ///
+    /// A single event that has failed before is leased alone: it may have killed its client, and other events must not
+    /// lose their attempts because of it.
+    fn take_events(&mut self, n_events_max: usize, now: Duration) -> Vec<LeasedEvent> {
+        let takes_runs = self.member.consumer.plan.workers.is_some();
+        let (mut events, mut n_bytes) = (Vec::new(), 0);
+        while let Some(id) = self.demand.oldest_offer() {
+            let offer = self.worker(id).offer(now);
+            let (n_events, is_alone) = match offer {
+                Some(Offer { n_events, .. }) if takes_runs => (n_events.min(n_events_max), false),
+                Some(Offer { is_retry, .. }) => (1, is_retry),
+                None => (0, false),
+            };
+            let fits =
+                events.len() + n_events <= n_events_max && n_bytes < LEASE_BYTES && !is_alone;
+            if !fits && !events.is_empty() {
+                break;
+            }
+            self.demand.take_offer();
+            let lent = offer.map(|_| self.worker(id).lend(n_events, now)).unwrap_or_default();
+            if lent.is_empty() {
+                self.demand.free(id);
+            } else if is_alone {
+                return lent;
+            }
+            for LeasedEvent { delivery, row, .. } in &lent {
+                n_bytes +=
+                    delivery.event.encoded_bytes() + row.as_ref().map_or(0, |it| it.state.len());
+            }
+            events.extend(lent);
         }
         events
     }
 
-    /// Takes out a lease that has expired.
-    pub(super) fn next_expired(&mut self, now: Duration) -> Option<OpenLease<E>> {
-        let (&number, _) = self.leases.iter().find(|(_, lease)| lease.expires_at <= now)?;
-        self.remove(number)
-    }
-
-    /// Takes out the leases that `is_void` selects.
-    pub(super) fn end_leases(
+    fn end_leases(
         &mut self,
-        is_void: impl Fn(&OpenLease<E>) -> bool,
-    ) -> Vec<OpenLease<E>> {
-        let void = self.leases.iter().filter(|(_, lease)| is_void(lease));
-        let numbers: Vec<_> = void.map(|(&number, _)| number).collect();
-        numbers.into_iter().filter_map(|number| self.remove(number)).collect()
-    }
-
-    /// A lease follows its client to a new secret.
-    pub(super) fn set_holder(&mut self, number: u128, holder: Holder) {
-        self.leases.entry(number).and_modify(|lease| lease.holder = holder);
-    }
-
-    fn remove(&mut self, number: u128) -> Option<OpenLease<E>> {
-        let lease = self.leases.remove(&number)?;
-        self.busy.retain(|worker| !lease.events.contains_key(worker));
-        Some(lease)
-    }
-
-    /// Adds missing workers at once, and removes surplus workers after [`SURPLUS_WAIT`].
-    pub(super) fn resize(&mut self, now: Duration) -> Resize {
-        let n_wanted: usize = self.waiting.iter().map(|request| request.terms.n_events_max).sum();
-        let (n_needed, n_workers) =
-            (WORKERS_MAX.min(self.busy.len() + n_wanted), self.workers.len());
-        let mut resize = Resize::default();
-        if n_workers <= n_needed {
-            let unused = (0..).map(WorkerId::new).filter(|worker| !self.workers.contains(worker));
-            resize.added = unused.take(n_needed - n_workers).collect();
-            self.workers.extend(&resize.added);
-            self.surplus_since = None;
-        } else if *self.surplus_since.get_or_insert(now) + SURPLUS_WAIT <= now {
-            resize.removed = self.workers.difference(&self.busy).copied().collect();
-            resize.removed.reverse();
-            resize.removed.sort_by_cached_key(|&worker| self.has_offer(worker));
-            resize.removed.truncate(n_workers - n_needed);
-            self.workers.retain(|worker| !resize.removed.contains(worker));
-            self.offers.retain(|offer| self.workers.contains(&offer.worker));
-            self.surplus_since = None;
+        is_chosen: impl Fn(&OpenLease) -> bool,
+        outcome: impl Fn(&OpenLease) -> Outcome,
+        now: Duration,
+    ) {
+        let ended: BTreeMap<_, _>;
+        (ended, self.leases) =
+            mem::take(&mut self.leases).into_iter().partition(|(_, it)| is_chosen(it));
+        for mut lease in ended.into_values() {
+            let of_event = |&idx| EventOutcome { idx, outcome: outcome(&lease), duration: None };
+            let outcomes = lease.open.iter().map(of_event).collect();
+            self.finish(&mut lease, outcomes, now);
         }
-        resize
     }
 
-    /// When something is due, unless an input comes first.
-    pub(super) fn wake_at(&self) -> Option<Duration> {
-        let fill = self.waiting.front().and(self.offers.front()).map(|it| it.since + FILL_WAIT);
-        let surplus = self.surplus_since.map(|since| since + SURPLUS_WAIT);
-        let waits = self.waiting.iter().map(|request| request.until);
-        waits.chain(self.leases.values().map(|it| it.expires_at)).chain(fill).chain(surplus).min()
+    /// The first outcome of an event counts, so a client may repeat a report whose response was lost.
+    fn finish(&mut self, lease: &mut OpenLease, outcomes: Vec<EventOutcome>, now: Duration) {
+        let mut changed = BTreeSet::new();
+        for EventOutcome { idx, outcome, duration } in outcomes {
+            if let Some(event) = lease.open.take(&idx).and_then(|idx| lease.lease.events.get(idx)) {
+                self.worker(event.worker).set_outcome(event, (outcome, duration), now);
+                changed.insert(event.worker);
+            }
+        }
+        for id in changed {
+            if self.worker(id).advance(now) {
+                self.demand.free(id);
+            }
+        }
     }
 
-    fn has_offer(&self, worker: WorkerId) -> bool {
-        self.offers.iter().any(|offer| offer.worker == worker)
+    fn worker(&mut self, id: WorkerId) -> &mut ClientWorker {
+        self.workers.get_mut(&id).expect("only workers without an offer or a lease are stopped")
+    }
+
+    fn resize(&mut self, now: Duration) {
+        let Resize { added, removed } = self.demand.resize(now);
+        if added.is_empty() && removed.is_empty() {
+            return;
+        }
+        let &Membership { node, instance, consumer, group, .. } = self.member;
+        for id in added {
+            let (place, seed) = ((Arc::clone(consumer), group, id), self.rng.next_u64());
+            let worker = ClientWorker::start((node, instance), place, self.doorbell.clone(), seed);
+            self.workers.insert(id, worker);
+        }
+        removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));
+        let children: Vec<_> = self.workers.values().map(ClientWorker::status).collect();
+        instance.shared.registry.change(&consumer.group, |status| {
+            (status.n_workers, status.children) = (children.len() as u32, children);
+        });
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
-    const START: Duration = Duration::ZERO;
-
-    fn ids<const N: usize>(numbers: [u32; N]) -> Vec<WorkerId> {
-        numbers.map(WorkerId::new).to_vec()
-    }
-
-    /// A table with requests for these numbers of events, and with their workers.
-    fn waiting_for(sizes: &[usize]) -> LeaseTable<usize, ()> {
-        let mut table = LeaseTable::new();
-        for (reply, &n_events_max) in sizes.iter().enumerate() {
-            let terms = LeaseTerms { n_events_max, wait: SECOND, duration: SECOND };
-            table.wait(reply, terms, START).unwrap();
-        }
-        assert_eq!(table.resize(START).added.len(), sizes.iter().sum::<usize>());
-        table
-    }
-
-    #[test]
-    fn a_retry_is_leased_alone_and_first_attempts_wait_briefly_for_more() {
-        let mut table = waiting_for(&[3, 3, 3]);
-        for (worker, is_retry) in [(0, false), (1, false), (2, true), (3, false)] {
-            table.offer(WorkerId::new(worker), is_retry, START);
-        }
-        let mut grant = |now| table.next_grant(now).map(|(it, workers)| (it.reply, workers));
-        assert_eq!(grant(START), Some((0, ids([0, 1]))));
-        assert_eq!(grant(START), Some((1, ids([2]))));
-        assert_eq!(grant(START), None);
-        assert_eq!(grant(FILL_WAIT), Some((2, ids([3]))));
-    }
-
-    /// A leased worker must neither start a second event nor be stopped, and a heartbeat must keep its lease.
-    #[test]
-    fn workers_exist_only_for_requests_and_leases() {
-        let mut table = waiting_for(&[2]);
-        table.offer(WorkerId::new(1), true, START);
-        let (_, workers) = table.next_grant(START).unwrap();
-        table.open((7, SECOND, None), [(workers[0], ())].into(), START);
-        ids([0, 1]).into_iter().for_each(|worker| table.offer(worker, false, START));
-        assert_eq!(table.offers.len(), 1);
-        assert_eq!(table.resize(START), Resize::default());
-        assert_eq!(table.wake_at(), Some(SURPLUS_WAIT));
-        assert_eq!(table.resize(SURPLUS_WAIT).removed, ids([0]));
-        assert!(table.offers.is_empty());
-
-        table.report(7, &[], SECOND / 2);
-        assert!(table.next_expired(SECOND).is_none());
-        assert_eq!(table.next_expired(SECOND * 3 / 2).unwrap().events.len(), 1);
-        table.resize(SECOND * 2);
-        assert_eq!(table.resize(SECOND * 3).removed, ids([1]));
-        assert!(table.is_empty() && table.wake_at().is_none());
-    }
-
-    #[test]
-    fn waiting_requests_are_bounded_in_number_and_time() {
-        let mut table = waiting_for(&[1; WAITING_REQUESTS_MAX]);
-        let terms = LeaseTerms { n_events_max: 1, wait: SECOND, duration: SECOND };
-        assert_eq!(table.wait(999, terms, START), Err(999));
-        assert_eq!(table.end_waits(START, |&reply| reply == 5), [5]);
-        assert_eq!(table.end_waits(SECOND, |_| false).len(), WAITING_REQUESTS_MAX - 1);
+impl OpenLease {
+    fn open_events(&self) -> impl Iterator<Item = &LeasedEvent> {
+        self.open.iter().filter_map(|&idx| self.lease.events.get(idx))
     }
 }

@@ -1,31 +1,43 @@
 //! The requests of consumers that lease events, and their results.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tidings_api::shell_quote;
+use tidings_api::ClientState;
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
-use tidings_types::id::{GroupId, NodeId};
+use tidings_types::id::{NodeId, WorkerId};
+use tidings_types::layout::row::Row;
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
 use tokio::sync::oneshot;
 
 use crate::error::CommandError;
+use crate::http_consumers::plan::Plan;
+use crate::lifecycle::hosted_instance::ClientIdentity;
+use crate::service::row_edits::RowEdits;
 
-/// The most lease requests of one group that wait at one node.
+/// The most lease requests of one client and group that wait at one node.
 pub const WAITING_REQUESTS_MAX: usize = 256;
 
-/// The topics and event types that a client knows.
+/// One service of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Interest {
-    pub topics: BTreeSet<TopicName>,
-    /// The types that it handles or skips on purpose, each with its version. Empty if it has not named any.
-    pub types: BTreeSet<String>,
+pub struct Consumer {
+    pub client: ClientIdentity,
+    /// For a broadcast service, it is the client's own group.
+    pub group: GroupName,
+    pub plan: Plan,
+}
+
+/// Where the instance of a client with an id may run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Hosting {
+    /// Another node may have it already.
+    AnyNode,
+    ThisNode,
 }
 
 /// The terms on which a client asks for events.
@@ -45,46 +57,80 @@ pub struct LeaseId {
     /// The node that holds the events.
     pub node: NodeId,
     pub group: GroupName,
-    /// Random, so that an id from before a restart matches no lease.
-    pub(super) number: u128,
+    /// The task that has granted it. Both numbers are random, so that an id from before a restart matches no lease.
+    pub(super) task: u64,
+    pub(super) number: u64,
 }
 
-/// Events that one client handles. No two of them have the same key.
+/// The answer to a request for a lease.
+#[derive(Debug)]
+pub struct Grant {
+    pub instance: NodeId,
+    /// A broadcast service has not settled the events from before its start yet.
+    pub is_catching_up: bool,
+    /// `None` if no event came in time.
+    pub lease: Option<Arc<Lease>>,
+}
+
+/// Events that one client handles.
 #[derive(Debug)]
 pub struct Lease {
     pub id: LeaseId,
-    /// At least one event.
+    pub consumer: Arc<Consumer>,
+    /// At least one event. The events of one worker are adjacent, and only they can have the same key.
     pub events: Vec<LeasedEvent>,
 }
 
 /// A delivery with the name of its topic.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct LeasedEvent {
     pub topic: String,
     pub delivery: Delivery,
+    /// In a stateful group, the first event of each key has it.
+    pub row: Option<Row>,
+    pub worker: WorkerId,
+    /// Its position in the batch of that worker.
+    pub(super) position: usize,
 }
 
 /// The outcome of one leased event.
 #[derive(Debug)]
 pub struct EventOutcome {
-    pub topic: TopicName,
-    pub offset: Offset,
+    /// The index of the event in its lease.
+    pub idx: usize,
     pub outcome: Outcome,
+    /// How long the handler ran, if the client has said so.
+    pub duration: Option<Duration>,
 }
 
-/// The result of a client's handler.
+/// The result of a client's handler. Each text is the reason that operators see.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The event succeeded. The records sections are stored in one transaction with its ack.
-    Ack { emitted: Vec<Bytes> },
-    /// The attempt failed. With a delay, the retry uses no attempt.
-    Retry { error: String, delay: Option<Duration> },
-    /// The event becomes a dead letter.
-    DeadLetter { error: String },
+    Ack(Ack),
     /// There was nothing to do.
-    Skip { reason: String },
-    /// The client never got the event, which is delivered again without a failed attempt.
-    NotStarted,
+    Skip(String),
+    /// The attempt failed.
+    Retry(String),
+    /// The event comes again after this delay, and uses no attempt.
+    RetryIn(Duration, String),
+    Timeout(String),
+    /// The emitted events cannot be stored now.
+    WaitForRoom(String),
+    DeadLetter(String),
+    Undecodable(String),
+    UnreadableState(String),
+    /// The event was not started, and is delivered again without a failed attempt.
+    Release,
+}
+
+/// The effects of a success, which are stored in one transaction with its ack.
+#[derive(Debug, Default)]
+pub struct Ack {
+    /// Records sections.
+    pub emitted: Vec<Bytes>,
+    /// The new state as JSON; `None` if it is unchanged or deleted.
+    pub state: Option<Bytes>,
+    pub edits: RowEdits,
 }
 
 /// The state of a lease after a report.
@@ -104,18 +150,9 @@ pub enum LeaseError {
     AtBroker { topic: TopicName },
     #[error("the group {group} belongs to a Rust service or a bridge; choose another name")]
     GroupOfService { group: GroupName },
-    #[error(
-        "the group {group} also reads the topic {topic}, whose events this client would skip; name it in \
-         `topics`, or, if no version needs it, see `tidings group unsubscribe {group} --topic {topic} --dry-run`"
-    )]
-    UnknownTopic { group: GroupName, topic: TopicName },
-    #[error(
-        "another version or service of the group {group} handles the type {event_type:?}, which this client \
-         would skip; name it in `types`, or, if no version needs it, see \
-         `tidings group forget {group} --type {} --dry-run`",
-        shell_quote(event_type)
-    )]
-    UnknownType { group: GroupName, event_type: String },
+    /// The request should be sent to the first of these nodes that answers.
+    #[error("another node hosts the instance of this client")]
+    HostedBy(Vec<NodeId>),
     #[error("{WAITING_REQUESTS_MAX} requests of the group {group} already wait at this node")]
     TooManyRequests { group: GroupName },
     #[error("this node is draining and leases no more events; ask another node")]
@@ -124,8 +161,6 @@ pub enum LeaseError {
         "the lease has expired, all its events have an outcome, an operator has ended it, or its node has stopped"
     )]
     Ended,
-    #[error("{topic}@{offset} is not an open event of this lease, or has two outcomes")]
-    NotInLease { topic: TopicName, offset: Offset },
     #[error(transparent)]
     Command(#[from] CommandError),
 }
@@ -135,31 +170,18 @@ pub(super) type Reply<T> = oneshot::Sender<Result<T, LeaseError>>;
 /// The secret with which a lease ends. `None` if the client is an operator.
 pub(super) type Holder = Option<Secret>;
 
-/// A request to the task of a group.
+/// A request to the task of a consumer.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lease { group: GroupId, terms: LeaseTerms, holder: Holder, reply: Reply<Option<Lease>> },
-    OpenEvents { number: u128, reply: Reply<Vec<LeasedEvent>> },
-    Report { number: u128, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
-}
-
-impl Interest {
-    pub(super) fn includes(&self, event: &LeasedEvent) -> bool {
-        self.topics.iter().any(|topic| topic.as_str() == event.topic)
-            && (self.types.is_empty() || self.types.contains(event.delivery.event.kind()))
-    }
-}
-
-impl LeasedEvent {
-    /// Whether it is the event at this position.
-    pub fn is_at(&self, topic: &TopicName, offset: Offset) -> bool {
-        self.delivery.offset == offset && self.topic == topic.as_str()
-    }
+    Lease { terms: LeaseTerms, holder: Holder, reply: Reply<Grant> },
+    Find { number: u64, reply: Reply<Arc<Lease>> },
+    Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
+    Stop(ClientState),
 }
 
 impl fmt::Display for LeaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:032x}.{}", self.node.get(), self.number, self.group)
+        write!(f, "{}.{:016x}{:016x}.{}", self.node.get(), self.task, self.number, self.group)
     }
 }
 
@@ -171,8 +193,9 @@ impl FromStr for LeaseId {
         let parse = || {
             let mut parts = text.splitn(3, '.');
             let node = NodeId::new(parts.next()?.parse().ok()?);
-            let number = u128::from_str_radix(parts.next()?, 16).ok()?;
-            Some(Self { node, number, group: GroupName::new(parts.next()?).ok()? })
+            let both = u128::from_str_radix(parts.next()?, 16).ok()?;
+            let (task, number) = ((both >> 64) as u64, both as u64);
+            Some(Self { node, task, number, group: GroupName::new(parts.next()?).ok()? })
         };
         parse().ok_or(LeaseError::Ended)
     }

@@ -30,7 +30,7 @@ use tracing::{debug, warn};
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::messages::instance_links::{InstanceEvent, InstanceLink};
+use crate::messages::instance_links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::messages::to_pubsub::ToPubSub;
 
 /// Connections that have not proved a credential yet. For a further one, the oldest is closed.
@@ -119,7 +119,8 @@ async fn decide(
         decision => return decision,
     }
     let (credential, nonce) = (applicant.credential.clone(), applicant.nonce);
-    match node.run(Command::OpenInstance { credential, nonce }).await {
+    match node.run(Command::OpenInstance { credential: Some(credential), nonce, host: None }).await
+    {
         Ok(_) | Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
             look_up(node, applicant).await
         }
@@ -163,6 +164,7 @@ async fn run_link(
 ) {
     let Admission { instance, incarnation, timeout_factor, .. } = admission;
     let ((sender, outbound), address) = (channel(), connection.address.clone());
+    let (verifier, sender) = (Some(verifier), LinkSender::Socket(sender));
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
     let report = |event| {
         if node.commands.pubsub.cast(ToPubSub::Instance(Arc::clone(&link), event)).is_err() {
@@ -179,7 +181,7 @@ async fn run_link(
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
             match decode(&body) {
-                Ok(message) => report(InstanceEvent::Message(message, permits)),
+                Ok(message) => report(InstanceEvent::Message(message, Some(permits))),
                 Err(error) => {
                     link.sender.close(&format!("invalid message from the instance: {error}"))
                 }

@@ -37,6 +37,7 @@ use crate::actors::supervisor::context::SupervisorContext;
 use crate::actors::supervisor::{self, SupervisorActor};
 use crate::handle::NodeHandle;
 use crate::messages::instance_links::InstanceLinks;
+use crate::messages::relay::Relay;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::messages::uplink::Uplink;
 use crate::monitors::blocked_handlers::BlockedHandlerMonitor;
@@ -138,7 +139,6 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         schemas: SchemaTable::default(),
         groups: GroupTable::default(),
         backlogs: Backlogs::default(),
-        decode_failures: policies.keys().map(|group| (group.clone(), Arc::default())).collect(),
         registry: Arc::default(),
         bridges: bridges(&node_parts.services),
         store: node_parts.store,
@@ -155,6 +155,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         cluster_time: ClusterTime::default(),
         running: Arc::new(node_parts.running),
         member_lease: Arc::default(),
+        relay: Arc::new(Relay::new(node_parts.identity.node, node_parts.carrier.clone())),
         carrier: node_parts.carrier,
         uplink: node_parts.uplink,
         instances: InstanceLinks::default(),
@@ -245,6 +246,10 @@ fn start_monitors(
     policies: BTreeMap<GroupName, PolicyLookup>,
 ) {
     let shared = &handle.shared;
+    // An instance that a node hosts has neither handlers nor a disk.
+    if shared.is_instance() && shared.uplink.is_none() {
+        return;
+    }
     shared.core.spawn(BlockedHandlerMonitor::new(shared, policies).run());
     shared.core.spawn(leave_while_blocked(handle.clone()));
     if !poison_events.is_empty() {

@@ -12,17 +12,53 @@ use tidings_types::name::{GroupName, service_of};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::messages::instance_question::InstanceReport;
-use crate::messages::peer_message::PeerMessage;
+use crate::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
+use crate::messages::relay::Relay;
 
 /// One connection of an instance that has proved its credential.
 #[derive(Debug)]
 pub(crate) struct InstanceLink {
     pub(crate) instance: NodeId,
     pub(crate) incarnation: Incarnation,
-    /// The secret that the instance has proved.
-    pub(crate) verifier: Verifier,
+    /// The secret that the instance has proved. `None` if it has a host, which checks the secret of each request.
+    pub(crate) verifier: Option<Verifier>,
     pub(crate) address: String,
-    pub(crate) sender: Sender,
+    pub(crate) sender: LinkSender,
+}
+
+/// The way to an instance.
+#[derive(Debug)]
+pub(crate) enum LinkSender {
+    Socket(Sender),
+    Relay { relay: Arc<Relay>, host: NodeId, link: RelayedLink },
+}
+
+impl LinkSender {
+    fn send(&self, body: Bytes) {
+        match self {
+            Self::Socket(sender) => sender.send(body),
+            Self::Relay { relay, host, link } => {
+                relay.send_to_instance(*host, *link, RelayedEvent::Message(body));
+            }
+        }
+    }
+
+    pub(crate) fn close(&self, reason: &str) {
+        match self {
+            Self::Socket(sender) => sender.close(reason),
+            Self::Relay { relay, host, link } => {
+                relay.send_to_instance(*host, *link, RelayedEvent::Close)
+            }
+        }
+    }
+
+    /// The host and the id of a relayed link.
+    pub(crate) const fn relayed(&self) -> Option<(NodeId, RelayedLink)> {
+        match self {
+            Self::Socket(_) => None,
+            Self::Relay { host, link, .. } => Some((*host, *link)),
+        }
+    }
 }
 
 impl InstanceLink {
@@ -34,9 +70,12 @@ impl InstanceLink {
     pub(crate) fn check(&self, state: &StateMachine, wall_ms: u64) -> Result<(), &'static str> {
         let instance =
             state.instance(self.instance).filter(|it| it.incarnation == self.incarnation);
-        let credential = state.credential(&instance.ok_or("the instance is closed")?.credential);
-        let mut verifiers = credential.ok_or("the credential is revoked")?.verifiers(wall_ms);
-        let is_valid = verifiers.any(|verifier| verifier == self.verifier);
+        let Some(name) = &instance.ok_or("the instance is closed")?.credential else {
+            return Ok(());
+        };
+        let mut verifiers =
+            state.credential(name).ok_or("the credential is revoked")?.verifiers(wall_ms);
+        let is_valid = self.verifier.is_none_or(|proved| verifiers.any(|it| it == proved));
         if is_valid { Ok(()) } else { Err("the secret of the credential was rotated") }
     }
 }
@@ -47,7 +86,8 @@ impl InstanceLink {
 pub(crate) enum InstanceEvent {
     Up,
     /// The permits count the bytes that wait in the actor's mailbox: for the link, and for its credential.
-    Message(PeerMessage, [OwnedSemaphorePermit; 2]),
+    /// A relayed link has the window of its host instead.
+    Message(PeerMessage, Option<[OwnedSemaphorePermit; 2]>),
     Down(End),
 }
 
@@ -97,6 +137,13 @@ impl InstanceLinks {
 
     pub(crate) fn get(&self, instance: NodeId) -> Option<Arc<InstanceLink>> {
         self.lock().get(&instance).filter(|it| it.is_up).map(|it| Arc::clone(&it.link))
+    }
+
+    /// The links that a node relays.
+    pub(crate) fn relayed_by(&self, node: NodeId) -> Vec<RelayedLink> {
+        let entries = self.lock();
+        let relayed = entries.values().filter_map(|it| it.link.sender.relayed());
+        relayed.filter(|(host, _)| *host == node).map(|(_, link)| link).collect()
     }
 
     pub(crate) fn set_down(&self, instance: NodeId) {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_replica::CommitMark;
+use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::LogIndex;
 
 use crate::time::clock_agreement::ClockReading;
@@ -36,6 +37,39 @@ pub(crate) enum PeerMessage {
     Time { asked: Duration, reading: ClockReading },
     /// The sender has halted and is about to exit. It will not start on its data directory again.
     Halted { reason: String },
+    /// From an instance that the sender hosts to the leader.
+    FromHosted(RelayedLink, RelayedEvent),
+    /// From the leader to an instance that the receiver hosts.
+    ToHosted(RelayedLink, RelayedEvent),
+    /// Relayed events of this many bytes have arrived since the last message of this kind.
+    RelayReceived { n_bytes: u64 },
+}
+
+/// Identifies a [relayed](crate::messages::relay) link. Events of an earlier link are dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RelayedLink {
+    /// The hosted instance.
+    pub(crate) process: (NodeId, Incarnation),
+    pub(crate) number: u64,
+}
+
+/// The news of a relayed link. Only the host opens a link, and it answers the leader's `Close` with its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RelayedEvent {
+    Open,
+    /// An encoded [`PeerMessage`].
+    Message(Bytes),
+    Close,
+}
+
+impl RelayedEvent {
+    /// The bytes that count towards the window.
+    pub(crate) const fn n_bytes(&self) -> usize {
+        match self {
+            Self::Message(body) => size_of::<RelayedLink>() + body.len(),
+            Self::Open | Self::Close => size_of::<RelayedLink>(),
+        }
+    }
 }
 
 /// A request from one node to another node.

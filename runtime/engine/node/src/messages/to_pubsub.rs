@@ -18,7 +18,7 @@ use tidings_types::offset::LogIndex;
 
 use crate::error::CommandError;
 use crate::messages::instance_links::{InstanceEvent, InstanceLink};
-use crate::messages::peer_message::PeerRequest;
+use crate::messages::peer_message::{PeerRequest, RelayedEvent, RelayedLink};
 use crate::messages::peers::PeerResult;
 use crate::messages::worker_inbox::WorkerInbox;
 
@@ -36,6 +36,8 @@ pub(crate) enum ToPubSub {
     Link(LinkEvent),
     /// From the link of an instance to this node.
     Instance(Arc<InstanceLink>, InstanceEvent),
+    /// From an instance that this node hosts, while this node leads.
+    FromHosted(RelayedLink, RelayedEvent),
     /// Asks the leader, which can be this node.
     AskLeader(PeerRequest, RpcReplyPort<PeerResult>),
     /// Asks one other node.

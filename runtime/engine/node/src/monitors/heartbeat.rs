@@ -14,9 +14,9 @@ use tracing::{debug, warn};
 use crate::handle::NodeHandle;
 use crate::messages::instance_question::{InstanceReport, Program, Question};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// Until the instance is ready, it reports more often, so that operators see it soon.
-const STARTING_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const STARTING_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs until the instance stops.
@@ -49,7 +49,7 @@ fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
     true
 }
 
-fn report(instance: &NodeHandle, program: Program) -> InstanceReport {
+pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport {
     let (shared, reports) = (&instance.shared, instance.reports());
     InstanceReport {
         program,

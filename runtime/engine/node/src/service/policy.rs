@@ -7,7 +7,7 @@ use tidings_core::retry::RetryPolicy;
 use tidings_types::limits::{HANDLER_TIMEOUT_DEFAULT, WAIT_LIMIT_DEFAULT};
 
 /// Retry, timeout and last resort for events of one type.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HandlerPolicy {
     /// Number of attempts and the delays between them.
     pub retry: RetryPolicy,

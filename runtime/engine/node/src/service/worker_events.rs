@@ -30,6 +30,9 @@ use crate::telemetry::spans::{self, ProcessSpans};
 const RETRY_IN_MIN: Duration = Duration::from_millis(100);
 /// Longest delay that a handler can ask for. An endless delay would mean a paused key.
 const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// The delays of an event whose handler emits to a topic without room.
+const ROOM_WAIT_MIN: Duration = Duration::from_secs(1);
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The parts that a worker needs to handle and report events; shared with its supervisor.
 #[derive(Clone)]
@@ -299,6 +302,12 @@ impl WorkerEvents {
             return self.parts.stop_retrying(delivery, (DeadReason::WaitedTooLong, class), message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }
+    }
+
+    /// Result of an attempt whose emitted events have found no room. The event waits for as long as that takes.
+    pub fn wait_for_room(delivery: &Delivery, message: String) -> DeliveryResult {
+        let after = (delivery.failing_for / 2).clamp(ROOM_WAIT_MIN, ROOM_WAIT_MAX);
+        DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
     }
 
     /// Result of a fatal error: the event becomes a dead letter.

@@ -11,6 +11,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
 
 use crate::messages::worker_inbox::WorkerInbox;
+use crate::shared::decode_failures::DecodeFailures;
 
 /// State of a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,13 +99,14 @@ pub(crate) struct ServiceStatus {
     pub(crate) kinds: Option<Vec<String>>,
     /// The event types that it acknowledges without a handler, on purpose.
     pub(crate) ignored: BTreeSet<String>,
+    pub(crate) decode_failures: Arc<DecodeFailures>,
     /// The children, in start order.
     pub(crate) children: Vec<ChildStatus>,
 }
 
 impl ServiceStatus {
     /// A service that has not joined its group yet.
-    pub(crate) const fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
+    pub(crate) fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
         let (state, since, reason) = (ServiceState::Starting, now, None);
         Self {
             state,
@@ -118,6 +120,7 @@ impl ServiceStatus {
             strategy,
             kinds: None,
             ignored: BTreeSet::new(),
+            decode_failures: Arc::default(),
             children: Vec::new(),
         }
     }
@@ -208,6 +211,11 @@ impl ServiceRegistry {
     /// Reads without copying. Must be fast, because supervisors wait for the lock.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&BTreeMap<GroupName, ServiceStatus>) -> R) -> R {
         read(&self.lock())
+    }
+
+    /// The decode failures that the workers of a service share.
+    pub(crate) fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
+        self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
     }
 
     pub(crate) fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {

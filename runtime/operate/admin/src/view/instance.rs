@@ -41,7 +41,8 @@ pub(crate) struct InstanceView {
 /// An open instance in the replicated state.
 pub(crate) struct OpenInstance {
     id: NodeId,
-    credential: CredentialName,
+    /// `None` for the client of an operator.
+    credential: Option<CredentialName>,
     /// `None` if the credential is revoked.
     permissions: Option<Permissions>,
     groups: Vec<String>,
@@ -63,7 +64,11 @@ impl OpenInstance {
         let open = state.instances().map(|(id, instance)| Self {
             id,
             credential: instance.credential.clone(),
-            permissions: state.credential(&instance.credential).map(|it| it.permissions.clone()),
+            permissions: instance
+                .credential
+                .as_ref()
+                .and_then(|it| state.credential(it))
+                .map(|it| it.permissions.clone()),
             groups: groups.remove(&id).unwrap_or_default(),
             link: links.remove(&id).filter(|link| link.incarnation == instance.incarnation),
         });
@@ -76,10 +81,12 @@ impl OpenInstance {
         let report = link.as_ref().and_then(|link| link.report.as_deref()).unwrap_or(&no_report);
         let InstanceReport { program, last_error, .. } = report;
         let services = report.services.iter().take(SERVICES_MAX);
-        let (is_revoked, permissions) = (permissions.is_none(), permissions.unwrap_or_default());
+        let is_revoked = credential.is_some() && permissions.is_none();
+        let permissions = permissions.unwrap_or_default();
+        let may_join = |group: &GroupName| credential.is_none() || permissions.may_join(group);
         // Of another group, an instance may only say that it waits for its permission.
         let is_credible = |(group, service): &(GroupName, ServiceSummary)| {
-            permissions.may_join(group) || service.state == "starting"
+            may_join(group) || service.state == "starting"
         };
         let services: Vec<_> = services
             .filter_map(|(group, it)| Some((GroupName::new(group).ok()?, checked_service(it))))
@@ -87,7 +94,7 @@ impl OpenInstance {
             .collect();
         let info = InstanceInfo {
             id: id.to_string(),
-            credential: credential.to_string(),
+            credential: credential.as_ref().map_or("(operator)", CredentialName::as_str).to_owned(),
             is_revoked,
             program: name(&program.name),
             version: name(&program.version),
@@ -101,7 +108,7 @@ impl OpenInstance {
             last_error: last_error.as_ref().map(|error| message(&error.message)),
             last_error_at: last_error.as_ref().map(|error| time_text(error.at_ms)),
         };
-        let allowed = services.into_iter().filter(|(group, _)| permissions.may_join(group));
+        let allowed = services.into_iter().filter(|(group, _)| may_join(group));
         let mut services: BTreeMap<_, _> =
             allowed.map(|(group, it)| (group.to_string(), it)).collect();
         // A new leader knows the members of a group before it has their reports.
@@ -204,7 +211,7 @@ mod tests {
         let (incarnation, address) = (Incarnation::new(1), String::new());
         let instance = OpenInstance {
             id: NodeId::instance(7),
-            credential: CredentialName::new("billing").unwrap(),
+            credential: CredentialName::new("billing").ok(),
             permissions: Some(serde_json::from_value(permissions).unwrap()),
             groups: vec!["billing".to_owned()],
             link: Some(LinkedInstance { incarnation, address, is_up: true, report }),

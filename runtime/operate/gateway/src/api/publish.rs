@@ -110,7 +110,7 @@ async fn publish_one(
     let checked =
         check_events((api.handle(), caller), (topic, &[event]), |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut event));
-    caller.count_published(api.handle(), 1, None).await?;
+    caller.count_published(api.handle(), 1).await?;
     let check = request.duplicate_check();
     let result = if request.deliver_at.is_some() {
         schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
@@ -142,7 +142,7 @@ async fn publish_all(
     let blame = |idx: usize, problem| request.get(idx).expect("it was checked").blame(problem);
     let checked = check_events((api.handle(), caller), (topic, &events), blame).await?;
     checked.set_keys(&mut events);
-    caller.count_published(api.handle(), events.len(), None).await?;
+    caller.count_published(api.handle(), events.len()).await?;
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
     let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
         schedule(publisher, topic, &events, &checks).await?

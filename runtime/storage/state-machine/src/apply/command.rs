@@ -143,7 +143,9 @@ fn execute(
         }
         // The leader answers it without the log.
         Command::CountPublished { .. } => Err(Refused::Malformed),
-        Command::OpenInstance { credential, nonce } => state.open_instance(credential, nonce),
+        Command::OpenInstance { credential, nonce, host } => {
+            state.open_instance(credential, nonce, host)
+        }
         Command::CloseInstance { instance, incarnation } => {
             state.close_instance((instance, incarnation), effects);
             Ok(CommandReply::Done)

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tidings_types::credential::{Credential, PreviousSecret};
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
-use tidings_types::layout::command::CredentialChange;
+use tidings_types::layout::command::{CredentialChange, InstanceHost};
 use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, INSTANCES_MAX, PERMISSIONS_MAX,
 };
@@ -76,13 +76,15 @@ impl StateMachine {
     /// A repeat gets the same reply.
     pub(super) fn open_instance(
         &mut self,
-        credential: CredentialName,
+        credential: Option<CredentialName>,
         nonce: InstanceNonce,
+        host: Option<InstanceHost>,
     ) -> Result<CommandReply, Refused> {
-        if self.credential(&credential).is_none() {
-            return Err(Refused::NoSuchCredential { name: credential });
+        if let Some(name) = credential.clone().filter(|name| self.credential(name).is_none()) {
+            return Err(Refused::NoSuchCredential { name });
         }
-        if let Some((instance, incarnation)) = self.find_instance(&credential, nonce) {
+        let is_it = |(_, it): &(_, &Instance)| it.nonce == nonce && it.credential == credential;
+        if let Some((instance, &Instance { incarnation, .. })) = self.instances().find(is_it) {
             return Ok(CommandReply::Instance { instance, incarnation });
         }
         let n_same = self.instances.values().filter(|it| it.credential == credential).count();
@@ -94,7 +96,7 @@ impl StateMachine {
         // opened: nobody knows that incarnation yet.
         let incarnation = Incarnation::new(self.applied.get());
         Arc::make_mut(&mut self.instances)
-            .insert(instance, Instance { incarnation, credential, nonce });
+            .insert(instance, Instance { incarnation, credential, nonce, host });
         Ok(CommandReply::Instance { instance, incarnation })
     }
 

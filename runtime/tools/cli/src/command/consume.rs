@@ -117,6 +117,8 @@ impl Consumer<'_> {
         let body = LeaseRequest {
             topics: topics.iter().cloned().collect(),
             types: types.iter().cloned().collect(),
+            client: None,
+            plan: None,
             max_events: None,
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
@@ -162,7 +164,8 @@ impl Consumer<'_> {
             Err(error) => (OutcomeKind::Retry, Some(error.to_string()), Some(0)),
         };
         let event = format!("{topic}@{offset}");
-        let outcome = ReportedOutcome { topic, offset, outcome, error, delay_ms, emit: Vec::new() };
+        let outcome =
+            ReportedOutcome { error, delay_ms, ..ReportedOutcome::new(topic, offset, outcome) };
         if let Err(error) = self.report(lease, vec![outcome]).await {
             self.context.output.hint(&format!("{event} may be delivered again: {error}"));
         }

@@ -32,7 +32,12 @@ pub(crate) fn answer(
     question: Question,
 ) -> Option<Answer> {
     let state = replica.state();
-    let permissions = &state.credential(&state.instance(instance)?.credential)?.permissions;
+    // An instance without a credential is hosted by a node, and only sends reports.
+    let none = Permissions::default();
+    let permissions = match &state.instance(instance)?.credential {
+        Some(name) => &state.credential(name)?.permissions,
+        None => &none,
+    };
     Some(Answer::Ready(match question {
         Question::Key(query) => {
             let is_allowed = permissions.may_join(&query.group);

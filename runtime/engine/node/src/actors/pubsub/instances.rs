@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use ractor::ActorRef;
 use tidings_core::{Input, Leader};
+use tidings_link::instances::End;
 use tidings_replica::Replica;
+use tidings_types::codec::decode;
 use tidings_types::id::NodeId;
 use tidings_types::limits::INSTANCE_READS_MAX;
 use tidings_types::share::Share;
@@ -16,9 +18,9 @@ use crate::actors::pubsub::instance_answers::{Answer, answer};
 use crate::actors::pubsub::peers::send_parts;
 use crate::actors::pubsub::{PubSubActor, State};
 use crate::handle::keyed_state::KeyLookup;
-use crate::messages::instance_links::{InstanceEvent, InstanceLink};
+use crate::messages::instance_links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::messages::instance_question::QUESTION_BYTES_MAX;
-use crate::messages::peer_message::{PeerMessage, PeerRequest};
+use crate::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use crate::messages::to_pubsub::ToPubSub;
 use crate::telemetry::observer::IncidentKind;
 
@@ -71,6 +73,46 @@ impl PubSubActor {
         }
     }
 
+    /// Treats a link that `host` relays like a connection of its instance.
+    pub(super) fn relayed_event(
+        &self,
+        myself: &ActorRef<ToPubSub>,
+        (host, id, event): (NodeId, RelayedLink, RelayedEvent),
+        state: &mut State,
+    ) {
+        let (instance, incarnation) = id.process;
+        let open = self.shared.instances.get(instance);
+        let news = match (event, open.filter(|it| it.sender.relayed() == Some((host, id)))) {
+            (RelayedEvent::Open, _) => {
+                let sender =
+                    LinkSender::Relay { relay: Arc::clone(&self.shared.relay), host, link: id };
+                let address = format!("HTTP via {host}");
+                let link = InstanceLink { instance, incarnation, verifier: None, address, sender };
+                (Arc::new(link), InstanceEvent::Up)
+            }
+            (RelayedEvent::Message(body), Some(link)) => match decode(&body) {
+                Ok(message) => (link, InstanceEvent::Message(message, None)),
+                Err(error) => return self.close_link(instance, &error.to_string()),
+            },
+            // Only the host can tell whether the client has crashed.
+            (RelayedEvent::Close, Some(link)) => {
+                let reason = format!("{host} no longer relays the link");
+                (link, InstanceEvent::Down(End { reason, is_broken: false }))
+            }
+            (_, None) => return,
+        };
+        self.instance_event(myself, news, state);
+    }
+
+    /// Links the instances that this node hosts to the leader.
+    pub(super) fn link_hosted_instances(&self) {
+        self.shared.relay.follow(match self.shared.leader() {
+            Leader::This => Some(self.shared.identity.node),
+            Leader::Peer(leader) => Some(leader),
+            Leader::Unknown => None,
+        });
+    }
+
     /// An instance can send only these messages. The process authorizes each `PeerMessage::Process`.
     fn instance_message(
         &self,
@@ -117,7 +159,8 @@ impl PubSubActor {
     /// reads of its credential are under way.
     fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, leader: &Replica) {
         let (shared, commit) = (Arc::clone(&self.shared), leader.status().commit);
-        let credential = &leader.state().instance(to).expect("it has got an answer").credential;
+        let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
+        let credential = credential.expect("it has got an answer");
         let mut read = shared.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
         if read.grow(1).is_err() {
             return shared.send(to, &PeerMessage::Reply { id, reply: None });
@@ -143,6 +186,7 @@ impl PubSubActor {
             return;
         };
         state.check_instances_at = now + CHECK_INTERVAL;
+        self.link_hosted_instances();
         for link in self.shared.instances.sweep(replica.state()) {
             if let Err(reason) = self.check_link(&link, state) {
                 link.sender.close(reason);

@@ -17,7 +17,7 @@ use tracing::{error, warn};
 use crate::actors::pubsub::{EXIT_REPLACE, PubSubActor, State};
 use crate::error::CommandError;
 use crate::messages::call::send_reply;
-use crate::messages::peer_message::{PeerMessage, PeerReply, PeerRequest};
+use crate::messages::peer_message::{PeerMessage, PeerReply, PeerRequest, RelayedEvent};
 use crate::messages::peers::PeerResult;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::shared::{RequestHandler, Shared};
@@ -41,6 +41,7 @@ impl PubSubActor {
                 let link = links.into_iter().flatten().find(|link| link.peer == peer);
                 let version = link.and_then(|link| link.version).unwrap_or_default();
                 state.peers.linked.insert(peer, version);
+                self.shared.relay.reset_window(peer);
                 self.ask_for_time(peer);
                 self.shared.lock_halted().remove(&peer);
                 let message = format!("{peer} is reachable");
@@ -58,6 +59,10 @@ impl PubSubActor {
                 self.shared.note_incident(IncidentKind::NodeUnreachable, None, message);
                 state.peers.leaving.remove(&peer);
                 state.peers.requests.link_down(peer);
+                self.shared.relay.reset_window(peer);
+                for link in self.shared.instances.relayed_by(peer) {
+                    self.relayed_event(myself, (peer, link, RelayedEvent::Close), state);
+                }
                 self.step(myself, Input::LinkDown(peer), state);
                 self.disconnect_removed_nodes(state);
             }
@@ -90,6 +95,15 @@ impl PubSubActor {
             PeerMessage::Halted { reason } => {
                 self.shared.lock_halted().insert(from, cut_message(&reason).to_owned());
             }
+            PeerMessage::FromHosted(link, event) => {
+                self.shared.relay.received(from, &event);
+                self.relayed_event(myself, (from, link, event), state);
+            }
+            PeerMessage::ToHosted(link, event) => {
+                self.shared.relay.received(from, &event);
+                self.shared.relay.pass_to_instance(link, event);
+            }
+            PeerMessage::RelayReceived { n_bytes } => self.shared.relay.confirmed(from, n_bytes),
         }
     }
 

@@ -47,12 +47,7 @@ impl SupervisorContext {
             reports: ReportSender::new(group, self.pubsub.clone()),
             member_lease: Arc::clone(&self.shared.member_lease),
             policy: Arc::clone(&spec.policy),
-            decode_failures: self
-                .shared
-                .decode_failures
-                .get(&self.env.group)
-                .cloned()
-                .unwrap_or_default(),
+            decode_failures: self.shared.registry.decode_failures(&self.env.group),
             clock: Arc::clone(&self.shared.clock),
             publisher: self.env.publisher.clone(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),

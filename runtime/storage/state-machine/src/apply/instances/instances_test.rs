@@ -41,7 +41,7 @@ fn with_credential() -> StateMachine {
 
 fn open(state: &mut StateMachine, number: u128) -> Result<(NodeId, Incarnation), Refused> {
     let nonce = InstanceNonce::new(number.to_le_bytes());
-    match run(state, Command::OpenInstance { credential: billing(), nonce })? {
+    match run(state, Command::OpenInstance { credential: Some(billing()), nonce, host: None })? {
         CommandReply::Instance { instance, incarnation } => Ok((instance, incarnation)),
         other => panic!("{other:?}"),
     }

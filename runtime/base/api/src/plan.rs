@@ -1,0 +1,132 @@
+//! The plan of a consumer over HTTP. Its options have the meanings and the defaults of a Rust service's plan.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+
+use serde::{Deserialize, Serialize};
+
+use crate::fields::null_as_default;
+
+/// How a service wants its events.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PlanRequest {
+    /// Asks for ordered runs instead of single events, with at most this many open runs.
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1024))]
+    pub workers: Option<u64>,
+    /// They replace `topics` and `types`. Their topics are created if necessary.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub handlers: Vec<HandlerRequest>,
+    /// The default of all handlers.
+    pub retry: Option<RetryPolicyRequest>,
+    /// The event types that the service acknowledges without a handler, on purpose.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub ignore: BTreeSet<String>,
+    /// Where a new group starts. The default is `earliest`.
+    pub from: Option<StartPosition>,
+    /// Whether each client has a group of its own, and so gets every event. It needs `client`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub broadcast: bool,
+    /// The headers that emitted events inherit, beside the trace context and `correlationid`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub propagate: Vec<String>,
+    /// The limit of the whole group.
+    pub limit: Option<LimitRequest>,
+    /// The limit of each tenant.
+    pub limit_per_key_prefix: Option<TenantLimitRequest>,
+    /// The runs for handlers with `batch`.
+    pub batch: Option<BatchingRequest>,
+    /// Makes the service stateful. New states are stored with this version, and states of a newer version wait.
+    pub state_version: Option<u32>,
+}
+
+/// The events of one handler, and the policy for its failures.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct HandlerRequest {
+    /// A topic, or a pattern such as `orders.*`. The handler of `tidings.timer.v1` has none.
+    pub topic: Option<String>,
+    /// Without a type, it gets all events of its topics that no other handler takes.
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    pub retry: Option<RetryPolicyRequest>,
+    /// How long after its first failure an event may be kept waiting with `delay_ms`.
+    pub wait_limit_ms: Option<u64>,
+    /// The default is `dead_letter`.
+    pub on_max_attempts: Option<LastResort>,
+    /// Whether an event comes once more, with `given_up`, before it becomes a dead letter.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub on_dead_letter: bool,
+    /// Whether the handler takes several events in one call. It needs `workers`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub batch: bool,
+}
+
+/// The limit of the back-off doubles from `first_ms` to `last_ms`, and each delay is random below its limit.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RetryPolicyRequest {
+    pub first_ms: Option<u64>,
+    pub last_ms: Option<u64>,
+    /// Includes the first attempt.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub attempts: Option<NonZeroU32>,
+}
+
+/// A limit across all members of a group.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct LimitRequest {
+    /// Handler calls that run at the same time.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub concurrency: Option<NonZeroU32>,
+    /// Attempts that start in a second.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_second: Option<NonZeroU32>,
+}
+
+/// A limit that applies to each tenant separately.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct TenantLimitRequest {
+    /// The tenant of an event is its key up to this character.
+    pub separator: char,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub concurrency: Option<NonZeroU32>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>, minimum = 1))]
+    pub per_second: Option<NonZeroU32>,
+}
+
+/// The size of a batch, and how long events wait for more events while their batch is not full.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BatchingRequest {
+    #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 256))]
+    pub size: u64,
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub wait_ms: u64,
+}
+
+/// The first event of a new group: the earliest retained event, or the next new event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum StartPosition {
+    Earliest,
+    Latest,
+}
+
+/// The action after the last attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum LastResort {
+    DeadLetter,
+    PauseKey,
+}

@@ -1,0 +1,122 @@
+//! How a consumer gets its instance, joins its group, and leaves it.
+
+use std::time::Duration;
+
+use tidings_core::{Input, member};
+use tidings_state_machine::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::id::{GroupId, NodeId};
+use tidings_types::layout::command::Command;
+use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::name::{CredentialName, TopicName};
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::error::CommandError;
+use crate::handle::NodeHandle;
+use crate::http_consumers::request::{Consumer, Hosting, LeaseError};
+use crate::lifecycle::hosted_instance::{ClientIdentity, HostedInstance};
+
+/// After this time, a service that has stopped has usually left its group.
+const LEAVE_DELAY: Duration = Duration::from_secs(1);
+
+/// The nodes that host an instance of a client, as far as this node knows. The oldest instance comes first.
+pub(super) async fn hosts(
+    node: &NodeHandle,
+    credential: Option<CredentialName>,
+    client: u64,
+) -> Result<Vec<NodeId>, CommandError> {
+    let find = move |state: &StateMachine| {
+        let own = state.instances().filter(|(_, instance)| instance.credential == credential);
+        let hosted = own.filter_map(|(_, instance)| Some((instance.incarnation, instance.host?)));
+        hosted.filter(|(_, host)| host.client == Some(client)).collect::<Vec<_>>()
+    };
+    let mut found = node.read_state(find).await?;
+    found.sort_by_key(|&(opened, _)| opened);
+    Ok(found.into_iter().map(|(_, host)| host.node).collect())
+}
+
+/// Opens the instance of a client. Behind a load balancer, several nodes get its first requests, and the first of
+/// them in the log keeps its instance.
+pub(super) async fn open(
+    node: &NodeHandle,
+    client: &ClientIdentity,
+    hosting: Hosting,
+) -> Result<HostedInstance, LeaseError> {
+    check_no_other_host(node, client, hosting).await?;
+    let instance = HostedInstance::open(node, client.clone()).await?;
+    check_no_other_host(node, client, hosting).await?;
+    Ok(instance)
+}
+
+async fn check_no_other_host(
+    node: &NodeHandle,
+    client: &ClientIdentity,
+    hosting: Hosting,
+) -> Result<(), LeaseError> {
+    let Some(id) = client.id.filter(|_| hosting == Hosting::AnyNode) else { return Ok(()) };
+    let all = hosts(node, client.credential.clone(), id).await?;
+    let older: Vec<_> = all.into_iter().take_while(|&host| host != node.id()).collect();
+    if older.is_empty() { Ok(()) } else { Err(LeaseError::HostedBy(older)) }
+}
+
+/// Creates the group if necessary, and joins it. The leader checks the credential, as for every instance.
+pub(super) async fn join(
+    node: &NodeHandle,
+    instance: &NodeHandle,
+    consumer: &Consumer,
+) -> Result<GroupId, LeaseError> {
+    let Consumer { group: name, plan, .. } = consumer;
+    node.catch_up().await?;
+    plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
+    let CommandReply::Group(group) = instance.commands.run(plan.create_group(name)).await? else {
+        return Err(CommandError::Unknown.into());
+    };
+    // The workers need the names of the new topics.
+    node.catch_up().await?;
+    instance.shared.groups.insert(group, name);
+    if let Err(error) = instance.commands.join_group(group, plan.declaration()).await {
+        // After a timeout, the instance would keep trying.
+        if !matches!(error, CommandError::Refused(_)) {
+            instance.commands.tell(Input::Member(member::Input::ServiceDraining { group }));
+        }
+        return Err(error.into());
+    }
+    Ok(group)
+}
+
+fn check_topic(node: &NodeHandle, consumer: &Consumer, topic: TopicName) -> Result<(), LeaseError> {
+    let credential =
+        consumer.client.credential.as_ref().and_then(|it| node.shared.credentials.get(it));
+    // The leader refuses this topic, without saying whether it exists.
+    if credential.is_some_and(|it| !it.permissions.may_consume(&consumer.group, &topic)) {
+        return Ok(());
+    }
+    if node.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
+        return Err(LeaseError::AtBroker { topic });
+    }
+    let exists = consumer.plan.creates_topics || node.publisher.known_topic(&topic).is_some();
+    if exists { Ok(()) } else { Err(LeaseError::NoSuchTopic { topic }) }
+}
+
+/// Without a failure detector, an instance does not leave by itself. Its last outcomes must be committed by now.
+pub(super) async fn leave_idle(node: &NodeHandle, instance: &NodeHandle, group: GroupId) {
+    let incarnation = instance.shared.identity.incarnation;
+    let leave = Command::LeaveGroup { group, node: instance.id(), incarnation };
+    if node.shared.timeout_factor.is_none()
+        && let Err(error) = node.commands.run(leave).await
+    {
+        warn!(group = node.shared.groups.name_of(group), %error, "leaving the group failed");
+    }
+}
+
+/// Deletes the group of a broadcast service. A client that has not stopped may have moved to another node; the group
+/// then has a member, and stays. If this node ends first, the group expires like every idle group.
+pub(super) async fn remove_own_group(node: NodeHandle, group: GroupId, has_stopped: bool) {
+    for delay in has_stopped.then_some(LEAVE_DELAY).into_iter().chain([INSTANCE_SILENT_MAX]) {
+        sleep(delay).await;
+        if node.commands.run(Command::RemoveGroup { group }).await.is_ok() {
+            return;
+        }
+    }
+}

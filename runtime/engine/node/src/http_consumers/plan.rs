@@ -1,0 +1,117 @@
+//! The plan of a client: its handlers, and the options that a Rust service has in its own plan.
+
+use std::collections::BTreeSet;
+
+use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_core::worker_batches::DeliveryResult;
+use tidings_types::credential::TopicPattern;
+use tidings_types::event::kind_without_version;
+use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+
+use crate::service::policy::HandlerPolicy;
+
+/// The service of a client. The gateway has checked its limits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    pub handlers: Vec<PlannedHandler>,
+    /// The most open runs. `None` if the client takes one event of each key.
+    pub workers: Option<usize>,
+    /// Otherwise a missing topic is an error, because it is probably misspelled.
+    pub creates_topics: bool,
+    pub ignored: BTreeSet<String>,
+    pub start: GroupStart,
+    pub is_broadcast: bool,
+    /// The headers that emitted events inherit.
+    pub propagated: Vec<String>,
+    pub limit: Limit,
+    pub tenant_limit: Option<TenantLimit>,
+    pub batching: Batching,
+    /// `None` unless the service is stateful.
+    pub state_version: Option<u32>,
+}
+
+/// A handler takes each of its types from each of its topics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedHandler {
+    pub topics: BTreeSet<TopicPattern>,
+    /// Without types, it takes the events that no other handler takes. Timers need their type, but no topic.
+    pub types: BTreeSet<String>,
+    pub policy: HandlerPolicy,
+    pub is_batched: bool,
+}
+
+impl Plan {
+    pub fn handles_timers(&self) -> bool {
+        self.handlers.iter().any(|handler| handler.types.contains(TIMER_TYPE))
+    }
+
+    /// The topics that it names without a pattern.
+    pub(super) fn named_topics(&self) -> BTreeSet<TopicName> {
+        self.handlers.iter().flat_map(|it| &it.topics).filter_map(TopicPattern::name).collect()
+    }
+
+    /// The command that creates the group, or adds the topics and types of this plan to it.
+    pub(super) fn create_group(&self, name: &GroupName) -> Command {
+        let timers = self.state_version.and_then(|_| name.timer_topic().ok());
+        let topics = self.named_topics().into_iter().chain(timers).collect();
+        let types = DeclaredTypes::Add(self.types().into_iter().collect());
+        Command::CreateGroup { name: name.clone(), topics, start: self.start, types }
+    }
+
+    pub(super) fn declaration(&self) -> Declaration {
+        let has_catch_all = self.handlers.iter().any(|handler| handler.types.is_empty());
+        let batched = self.handlers.iter().filter(|handler| handler.is_batched);
+        Declaration {
+            handled: (!has_catch_all || self.state_version.is_some()).then(|| self.types()),
+            ignored: self.ignored.clone(),
+            batched: batched.flat_map(|handler| handler.types.clone()).collect(),
+            batching: self.batching,
+            limit: self.limit,
+            tenant_limit: self.tenant_limit,
+        }
+    }
+
+    /// The handler of an event.
+    ///
+    /// # Errors
+    /// The result of an event without a handler, by the rules of Rust services.
+    pub(super) fn handler(
+        &self,
+        topic: &TopicName,
+        kind: &str,
+    ) -> Result<&PlannedHandler, DeliveryResult> {
+        let reads = |handler: &&PlannedHandler| handler.topics.iter().any(|it| it.matches(topic));
+        let mut of_type = self.handlers.iter().filter(|handler| handler.types.contains(kind));
+        // No publisher can forge a timer, because internal topics are closed.
+        let takes =
+            |it: &&PlannedHandler| if kind == TIMER_TYPE { topic.is_internal() } else { reads(it) };
+        if let Some(handler) = of_type.clone().find(takes) {
+            return Ok(handler);
+        }
+        if self.ignored.contains(kind) || kind == TIMER_TYPE {
+            return Err(DeliveryResult::Ignored);
+        }
+        if let Some(catch_all) = self.handlers.iter().filter(reads).find(|it| it.types.is_empty()) {
+            return Ok(catch_all);
+        }
+        if let Some(declared) = of_type.find_map(|handler| handler.topics.first()) {
+            let message = format!(
+                "publish it to {declared}: the handler of {kind} does not take it from {topic}"
+            );
+            return Err(DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message });
+        }
+        let mut types = self.handlers.iter().flat_map(|handler| &handler.types);
+        let known = types.find(|known| kind_without_version(known) == kind_without_version(kind));
+        Err(known.map_or(DeliveryResult::Ignored, |known| DeliveryResult::DeadLetter {
+            reason: DeadReason::Undecodable,
+            message: format!("version {kind} is unknown; {known} is handled"),
+        }))
+    }
+
+    fn types(&self) -> BTreeSet<String> {
+        let expiry = self.state_version.map(|_| EXPIRY_TYPE.to_owned());
+        self.handlers.iter().flat_map(|handler| handler.types.clone()).chain(expiry).collect()
+    }
+}

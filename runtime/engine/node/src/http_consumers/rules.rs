@@ -1,0 +1,163 @@
+//! The rules that the node applies before and after the handler of a client, so that no library has to repeat them.
+//!
+//! They are the rules that the Rust crate applies around its own handlers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::derived_id::DerivedIds;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::row::Row;
+use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::name::TopicName;
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+
+use crate::http_consumers::request::{Ack, Consumer, Outcome};
+use crate::http_consumers::run::Ending;
+use crate::service::row_edits::{row_of, take_fired, unreadable_state};
+use crate::service::worker_events::{WorkerEvents, WorkerParts};
+
+/// A follower needs a moment to learn of a new topic.
+const UNKNOWN_TOPIC_DELAY: Duration = Duration::from_millis(100);
+
+/// The rules for the events of one worker.
+#[derive(Clone, Copy)]
+pub(super) struct Rules<'a> {
+    pub(super) consumer: &'a Consumer,
+    pub(super) parts: &'a WorkerParts,
+}
+
+impl Rules<'_> {
+    /// Returns the topic of an event that the client gets. `row` is the row of its key, unless the client may change
+    /// that row before this event.
+    ///
+    /// # Errors
+    /// The ending of an event that the client does not get.
+    pub(super) fn admit(self, delivery: &Delivery, row: Option<&Row>) -> Result<TopicName, Ending> {
+        let (plan, event) = (&self.consumer.plan, &delivery.event);
+        let topic = self.parts.publisher.topic_name(delivery.topic);
+        let Some(topic) = topic else {
+            let message =
+                "the node of this client does not know the topic of the event yet".to_owned();
+            let (after, class) = (UNKNOWN_TOPIC_DELAY, FailureClass::RetryIn);
+            let retry = DeliveryResult::Retry { after, class, message };
+            return Err((
+                if delivery.given_up.is_some() { DeliveryResult::NotStarted } else { retry },
+                None,
+            ));
+        };
+        let handler = plan.handler(&topic, event.kind());
+        if let Some(error) = &delivery.given_up {
+            let reacts =
+                error.reason != DeadReason::Undecodable && handler.is_ok_and(|it| it.policy.reacts);
+            return if reacts {
+                Ok(topic)
+            } else {
+                Err((DeliveryResult::Reacted(Vec::new()), None))
+            };
+        }
+        if self.consumer.group.is_timer_topic(&topic) {
+            // An earlier handler may cancel the timer, so it waits for the next batch.
+            let mut row = row.cloned().ok_or((DeliveryResult::NotStarted, None))?;
+            take_fired(&mut row, delivery).map_err(|skipped| (skipped, None))?;
+            if event.is_kind(EXPIRY_TYPE) {
+                return Err((DeliveryResult::Done, Some(Bytes::new())));
+            }
+        }
+        handler.and_then(|_| self.check_state(delivery, row)).map_err(|result| (result, None))?;
+        Ok(topic)
+    }
+
+    fn check_state(self, delivery: &Delivery, row: Option<&Row>) -> Result<(), DeliveryResult> {
+        let Some(known) = self.consumer.plan.state_version else { return Ok(()) };
+        if delivery.event.key().is_empty() {
+            let error = "the event has no key, and a stateful service needs one".to_owned();
+            return Err(self.policy_of(delivery).fatal(delivery, error));
+        }
+        let Some(Row { version, .. }) = row.filter(|row| known < row.version) else {
+            return Ok(());
+        };
+        let error =
+            format!("the state has version {version}, and this client knows only version {known}");
+        Err(unreadable_state(delivery, &error))
+    }
+
+    /// The ending of an event with the outcome of its handler.
+    pub(super) fn end(self, delivery: &Delivery, outcome: Outcome) -> Ending {
+        if delivery.given_up.is_some() {
+            let emitted = if let Outcome::Ack(ack) = outcome { ack.emitted } else { Vec::new() };
+            return (DeliveryResult::Reacted(emitted), None);
+        }
+        let policy = || self.policy_of(delivery);
+        let result = match outcome {
+            Outcome::Ack(ack) => match self.new_row(delivery, ack) {
+                Ok((emitted, row)) if emitted.is_empty() => return (DeliveryResult::Done, row),
+                Ok((emitted, row)) => return (DeliveryResult::DoneEmitting(emitted), row),
+                Err(error) => policy().fatal(delivery, error),
+            },
+            Outcome::Skip(reason) => {
+                // A timer ends with its event.
+                let row = self.new_row(delivery, Ack::default()).ok().and_then(|(_, row)| row);
+                return (DeliveryResult::Skipped { reason }, row);
+            }
+            Outcome::Retry(error) => policy().failed(delivery, FailureClass::Error, error),
+            Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
+            Outcome::Timeout(error) => policy().failed(delivery, FailureClass::Timeout, error),
+            Outcome::WaitForRoom(error) => WorkerEvents::wait_for_room(delivery, error),
+            Outcome::DeadLetter(error) => policy().fatal(delivery, error),
+            Outcome::Undecodable(message) => {
+                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }
+            }
+            Outcome::UnreadableState(error) => unreadable_state(delivery, &error),
+            Outcome::Release => DeliveryResult::NotStarted,
+        };
+        (result, None)
+    }
+
+    /// The emitted events of a success, and its row if that has changed. The error is the text for a dead letter.
+    fn new_row(self, delivery: &Delivery, ack: Ack) -> Result<(Vec<Bytes>, Option<Bytes>), String> {
+        let (Ack { emitted, state, edits }, Consumer { group, plan, .. }) = (ack, self.consumer);
+        let (Some(seen), Some(version)) = (delivery.row.as_deref(), plan.state_version) else {
+            return Ok((emitted, None));
+        };
+        let mut row = row_of(delivery);
+        if delivery.event.is_kind(TIMER_TYPE) {
+            // The row had the timer when the event was admitted.
+            let _ = take_fired(&mut row, delivery);
+        }
+        if let Some(state) = state.or_else(|| edits.deletes().then(Bytes::new)) {
+            (row.version, row.state) = (version, state);
+        }
+        if STATE_BYTES_MAX < row.state.len() {
+            return Err(format!(
+                "the new state has {} bytes; the limit is {STATE_BYTES_MAX}",
+                row.state.len()
+            ));
+        }
+        edits.apply(&mut row, || {
+            let topic = self.parts.publisher.topic_name(delivery.topic);
+            let topic = topic.as_ref().map_or("", TopicName::shown);
+            DerivedIds::new(group.as_str(), topic, &delivery.event).timer_token()
+        })?;
+        let row = row.encode();
+        let n_bytes = row.len() + emitted.iter().map(Bytes::len).sum::<usize>();
+        if TRANSACTION_BYTES_MAX < n_bytes {
+            return Err(format!(
+                "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
+            ));
+        }
+        Ok((emitted, (row != *seen).then_some(row)))
+    }
+
+    /// Judges a failure by the policy of the event's handler.
+    fn policy_of(self, delivery: &Delivery) -> WorkerEvents {
+        let topic = self.parts.publisher.topic_name(delivery.topic);
+        let handler =
+            topic.and_then(|it| self.consumer.plan.handler(&it, delivery.event.kind()).ok());
+        let policy = handler.map(|handler| handler.policy).unwrap_or_default();
+        WorkerEvents::new(WorkerParts { policy: Arc::new(move |_| policy), ..self.parts.clone() })
+    }
+}

@@ -1,0 +1,102 @@
+//! A run: the batch of one worker while a client handles it.
+//!
+//! The client gets the whole batch at once, and reports in any order. The node then replays the outcomes in the order
+//! of the batch, through the same [`WorkerBatches`] as a Rust worker. So a failure voids the later outcomes of its key,
+//! and each state builds on the state before it, whatever the client has done.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::worker_batches::{BatchReport, Delivery, DeliveryResult, WorkerBatches};
+use tidings_types::id::TopicId;
+use tidings_types::offset::Offset;
+
+/// A batch and the outcomes that wait for their turn. `O` is the outcome of a client.
+#[derive(Debug)]
+pub(super) struct Run<O> {
+    batches: WorkerBatches,
+    /// One step for each event of the batch.
+    steps: Vec<((TopicId, Offset), Step<O>)>,
+    n_replayed: usize,
+    /// The sum of the durations of the replayed events.
+    clock: Duration,
+}
+
+/// The fate of one event.
+#[derive(Debug)]
+pub(super) enum Step<O> {
+    /// The client has it.
+    Leased,
+    Reported(O, Duration),
+    /// It needs no handler.
+    Decided(Ending),
+    /// It returns to the leader.
+    Released,
+}
+
+/// The result of an event, and the new row of its key.
+pub(super) type Ending = (DeliveryResult, Option<Bytes>);
+
+impl<O> Run<O> {
+    /// Takes a batch of which no event has started. `first_step` is called for each event, in their order.
+    pub(super) fn new(
+        batches: WorkerBatches,
+        mut first_step: impl FnMut(&Delivery) -> Step<O>,
+    ) -> Self {
+        let steps = batches.unstarted().map(|it| ((it.topic, it.offset), first_step(it))).collect();
+        Self { batches, steps, n_replayed: 0, clock: Duration::ZERO }
+    }
+
+    /// Takes the outcome of a leased event.
+    pub(super) fn set(&mut self, position: usize, step: Step<O>) {
+        self.steps.get_mut(position).expect("a leased event stays in its run").1 = step;
+    }
+
+    /// Replays the events up to the first one that is still leased. `end` gets the position of each reported event,
+    /// and the event with its row. Returns the news for the leader; the run ends with the last report.
+    pub(super) fn advance(
+        &mut self,
+        mut end: impl FnMut(usize, &Delivery, O) -> Ending,
+    ) -> Option<BatchReport> {
+        while let Some((event, step)) = self.steps.get_mut(self.n_replayed)
+            && !matches!(step, Step::Leased)
+        {
+            let (position, step) = (self.n_replayed, std::mem::replace(step, Step::Released));
+            self.n_replayed += 1;
+            // Otherwise an earlier event of its key has failed.
+            if self.batches.peek().is_some_and(|next| (next.topic, next.offset) == *event) {
+                let delivery = self.batches.next(self.clock, true).expect("it can start");
+                let (result, row) = match step {
+                    Step::Reported(outcome, duration) => {
+                        self.clock += duration;
+                        end(position, &delivery, outcome)
+                    }
+                    Step::Decided(ending) => ending,
+                    Step::Leased | Step::Released => (DeliveryResult::NotStarted, None),
+                };
+                row.into_iter().for_each(|row| self.batches.change_row(row));
+                self.batches.finish(result, self.clock);
+            }
+        }
+        if self.n_replayed == self.steps.len() {
+            // This gives the remaining events of failed keys their outcomes.
+            self.batches.next(self.clock, true);
+        }
+        let n_returned = self.n_returned();
+        self.steps.truncate(self.steps.len() - n_returned);
+        let report = self.batches.report_returning(n_returned, self.clock)?;
+        (!report.outcomes.is_empty() || 0 < n_returned).then_some(report)
+    }
+
+    /// Released events must not wait behind a slow handler. Only the end of a batch can return early.
+    fn n_returned(&self) -> usize {
+        let from_end = self.steps.iter().skip(self.n_replayed).rev().map(|(_, step)| step);
+        let unstarted =
+            from_end.take_while(|step| matches!(step, Step::Released | Step::Decided(_)));
+        if unstarted.clone().any(|step| matches!(step, Step::Released)) {
+            unstarted.count()
+        } else {
+            0
+        }
+    }
+}

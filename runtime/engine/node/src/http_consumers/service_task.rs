@@ -1,0 +1,270 @@
+//! The task of a consumer, which takes the place of a supervisor: it joins the group, serves requests, and leaves.
+//!
+//! - Owns: the [`LeaseTable`] with its workers, and a share of the client's instance.
+//! - Receives from: HTTP requests, and the inboxes of its workers.
+//! - Supervised by: nothing. A panic aborts the process.
+//! - Loses when the process crashes: its leases. Their events are delivered again.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tidings_api::ClientState;
+use tidings_core::supervision::Strategy;
+use tidings_core::{Input, member};
+use tidings_types::id::{GroupId, TopicId, WorkerId};
+use tidings_types::layout::command::Command;
+use tidings_types::offset::Offset;
+use tokio::sync::mpsc::{Receiver, unbounded_channel};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::actors::abort_on_panic::AbortOnPanic;
+use crate::handle::NodeHandle;
+use crate::http_consumers::joining;
+use crate::http_consumers::lease_table::{LeaseTable, Membership};
+use crate::http_consumers::request::{Consumer, LeaseError, Request};
+use crate::lifecycle::hosted_instance::HostedInstance;
+use crate::shared::service_registry::{ServiceState, ServiceStatus};
+use crate::telemetry::observer::IncidentKind;
+
+/// How long a consumer without requests and leases stays in its group. Joining costs entries in the log.
+const LEAVE_AFTER: Duration = Duration::from_secs(5);
+/// How often the task looks for expired leases, withdrawn permissions, disconnected clients and a drain.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Serves a consumer until it has stopped or gone. A request that it drops looks for a new task.
+pub(super) async fn run(
+    (node, hosted): (&NodeHandle, &HostedInstance),
+    (task, consumer): (u64, &Arc<Consumer>),
+    requests: &mut Receiver<Request>,
+) {
+    let (instance, name) = (&hosted.handle, &consumer.group);
+    let status = ServiceStatus {
+        kinds: consumer.plan.declaration().handled.map(Vec::from_iter),
+        ignored: consumer.plan.ignored.clone(),
+        is_catching_up: consumer.plan.is_broadcast,
+        ..ServiceStatus::starting(0, Strategy::OneForOne, instance.now())
+    };
+    let is_restarted = Arc::<AtomicBool>::default();
+    let restart = Arc::clone(&is_restarted);
+    instance
+        .shared
+        .registry
+        .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
+    if let Some((group, first)) = join((node, hosted), consumer, requests).await {
+        instance.shared.registry.change(name, |status| {
+            (status.group, status.reason) = (Some(group), None);
+            status.set_started(instance.now());
+        });
+        let member = Membership { node, instance, consumer, group, task };
+        serve((&member, hosted), is_restarted, (first, requests)).await;
+    }
+    instance.shared.registry.remove(name);
+}
+
+/// Tries to join the group for each request. While the client keeps asking, operators see why that fails.
+async fn join(
+    (node, hosted): (&NodeHandle, &HostedInstance),
+    consumer: &Consumer,
+    requests: &mut Receiver<Request>,
+) -> Option<(GroupId, Request)> {
+    let (instance, mut asked_at) = (&hosted.handle, hosted.handle.now());
+    while instance.now() < asked_at + LEAVE_AFTER
+        && !node.shared.is_draining()
+        && !hosted.has_ended()
+    {
+        let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
+        let Request::Lease { terms, holder, reply } = request? else { return None };
+        if reply.is_closed() {
+            continue;
+        }
+        match joining::join(node, instance, consumer).await {
+            Ok(group) => return Some((group, Request::Lease { terms, holder, reply })),
+            Err(error) => {
+                instance
+                    .shared
+                    .registry
+                    .change(&consumer.group, |it| it.reason = Some(error.to_string()));
+                instance.shared.note_error(format!("{}: {error}", consumer.group));
+                let _ = reply.send(Err(error));
+            }
+        }
+        asked_at = instance.now();
+    }
+    None
+}
+
+async fn serve(
+    (member, hosted): (&Membership<'_>, &HostedInstance),
+    is_restarted: Arc<AtomicBool>,
+    (first, requests): (Request, &mut Receiver<Request>),
+) {
+    let &Membership { node, instance, consumer, group, .. } = member;
+    let (doorbell, mut rung) = unbounded_channel();
+    let mut service = Service {
+        member,
+        table: LeaseTable::new(member, doorbell),
+        n_removals: instance.shared.groups.n_removals(group),
+        is_restarted,
+        stop: None,
+        ends: None,
+    };
+    let (mut inputs, mut ready) = (vec![first], Vec::new());
+    let (mut used_at, mut check_at) = (instance.now(), instance.now());
+    let is_idle = loop {
+        let now = instance.now();
+        used_at = if inputs.is_empty() && service.table.is_empty() { used_at } else { now };
+        service.step(inputs.drain(..), ready.drain(..), now);
+        let is_drained = node.shared.is_draining() && service.table.is_empty();
+        if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
+            break false;
+        } else if used_at + LEAVE_AFTER <= now {
+            break true;
+        } else if check_at <= now {
+            check_at = now + CHECK_INTERVAL;
+            service.check(now).await;
+        }
+        let wake_at = service.table.wake_at().map_or(check_at, |at| at.min(check_at));
+        tokio::select! {
+            _ = requests.recv_many(&mut inputs, usize::MAX) => {}
+            _ = rung.recv_many(&mut ready, usize::MAX) => {}
+            () = sleep(wake_at.saturating_sub(now)) => {}
+        }
+        ready.extend(std::iter::from_fn(|| rung.try_recv().ok()));
+    };
+    service.drain();
+    service.table.close(instance.now());
+    if is_idle {
+        joining::leave_idle(node, instance, group).await;
+    }
+    if consumer.plan.is_broadcast {
+        node.core().spawn(joining::remove_own_group(node.clone(), group, service.stop.is_some()));
+    }
+}
+
+/// A consumer that has joined its group.
+struct Service<'a> {
+    member: &'a Membership<'a>,
+    table: LeaseTable<'a>,
+    /// The removals of the instance from the group, as of the last step.
+    n_removals: u64,
+    /// An operator has restarted the service since the last step, which ends all leases.
+    is_restarted: Arc<AtomicBool>,
+    /// The last step of the client's graceful stop.
+    stop: Option<ClientState>,
+    /// The ends of the topics when a broadcast service has started.
+    ends: Option<Vec<(TopicId, Offset)>>,
+}
+
+impl Service<'_> {
+    fn step(
+        &mut self,
+        requests: impl Iterator<Item = Request>,
+        ready: impl Iterator<Item = WorkerId>,
+        now: Duration,
+    ) {
+        let _guard = AbortOnPanic { actor: "leases" };
+        // After a removal from the group, other members get the leased events. Their client must learn that.
+        let n_removals = self.member.instance.shared.groups.n_removals(self.member.group);
+        let is_removed = std::mem::replace(&mut self.n_removals, n_removals) != n_removals;
+        if self.is_restarted.swap(false, Ordering::Relaxed) || is_removed {
+            self.table.release_all(now);
+        }
+        ready.for_each(|worker| self.table.offer(worker, now));
+        requests.for_each(|request| self.take(request, now));
+        if self.stop.is_some() {
+            self.table.end_waits(None, now);
+        } else if self.member.node.shared.is_draining() {
+            self.table.end_waits(Some(&LeaseError::Draining), now);
+        }
+        self.table.advance(now);
+    }
+
+    /// A reply fails only if its client has disconnected.
+    fn take(&mut self, request: Request, now: Duration) {
+        match request {
+            Request::Lease { terms, holder, reply } => self.table.wait((reply, holder), terms, now),
+            Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
+            Request::Report { number, outcomes, holder, reply } => {
+                drop(reply.send(self.table.report((number, holder), outcomes, now)));
+            }
+            Request::Stop(state) => {
+                self.drain();
+                self.stop = Some(state);
+                self.member.instance.shared.is_draining.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// The leader delivers nothing more, and the instance leaves the group once its outcomes are committed.
+    fn drain(&self) {
+        let &Membership { instance, consumer, group, .. } = self.member;
+        if self.stop.is_none() {
+            instance.commands.tell(Input::Member(member::Input::ServiceDraining { group }));
+            instance
+                .shared
+                .registry
+                .change(&consumer.group, |it| it.set_state(ServiceState::Draining, instance.now()));
+        }
+    }
+
+    async fn check(&mut self, now: Duration) {
+        self.report_expired(now).await;
+        let has_caught_up = self.table.is_catching_up && self.has_caught_up().await;
+        let _guard = AbortOnPanic { actor: "leases" };
+        self.table.expire(now);
+        self.table.release_forbidden(now);
+        if has_caught_up {
+            let Membership { instance, consumer, .. } = self.member;
+            instance
+                .shared
+                .registry
+                .change(&consumer.group, |status| status.is_catching_up = false);
+            self.table.is_catching_up = false;
+            self.table.end_waits(None, now);
+        }
+    }
+
+    /// If a client with workers lets a lease expire, it has crashed, and any open event may be the cause. The log must
+    /// know that before these events return, so that they are delivered alone.
+    async fn report_expired(&self, now: Duration) {
+        let (Membership { node, instance, consumer, .. }, events) =
+            (self.member, self.table.expired_events(now));
+        if events.is_empty() {
+            return;
+        }
+        warn!(group = %consumer.group, instance = %instance.id(), n_events = events.len(), "a lease has expired");
+        // Without a leader, the reports of a healthy client may have failed. A client that stops blames no event.
+        if consumer.plan.workers.is_none()
+            || self.stop.is_some()
+            || !instance.shared.member_lease.is_valid(now)
+        {
+            return;
+        }
+        let message = format!("instance {} has crashed or lost its connection", instance.id());
+        node.shared.note_incident(
+            IncidentKind::InstanceLost,
+            Some(consumer.group.as_str()),
+            message,
+        );
+        if let Err(error) = node.commands.run(Command::ReportCrash { events }).await {
+            warn!(group = %consumer.group, %error, "reporting the crash of a client failed");
+        }
+    }
+
+    /// Whether the group has settled the events that its topics had at the first call.
+    async fn has_caught_up(&mut self) -> bool {
+        let name = self.member.consumer.group.clone();
+        let Ok(Some(group)) = self.member.node.read_state(move |state| state.group(&name)).await
+        else {
+            return false;
+        };
+        let mut subscriptions = group.subscriptions.iter();
+        let ends = self
+            .ends
+            .get_or_insert_with(|| subscriptions.clone().map(|it| (it.topic, it.end)).collect());
+        subscriptions
+            .all(|it| ends.iter().all(|&(topic, end)| topic != it.topic || end <= it.floor))
+    }
+}

@@ -1,0 +1,200 @@
+//! Consumers in any language report their outcomes: `POST /v1/leases/{lease}`.
+//!
+//! A report with a wrong ack changes nothing, so that its author can correct it. A library has the outcomes of many
+//! handlers in one report and cannot correct any of them, so with `plan.workers` only that ack fails.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_api::routes::Report;
+use tidings_api::{LeaseStateInfo, OutcomeKind, RefusedAckInfo, ReportRequest, ReportedOutcome};
+use tidings_node::http_consumers::{
+    Ack, Consumer, EventOutcome, Lease, LeaseId, LeaseState, LeasedEvent, Outcome,
+};
+use tidings_node::service::row_edits::{RowEdit, RowEdits};
+use tidings_types::limits::KEY_TIMERS_MAX;
+use tidings_types::seam::millis;
+use tokio::task::coop::consume_budget;
+
+use crate::api::{Api, ApiResult, Call, ok};
+use crate::caller::Caller;
+use crate::consumer::{within, wrong};
+use crate::emit::Emitted;
+use crate::limits::{COMMAND_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
+use crate::problem::Problem;
+
+/// An outcome with its event, which has this index in its lease.
+struct Checked<'a> {
+    idx: usize,
+    event: &'a LeasedEvent,
+    body: ReportedOutcome,
+    emitted: Result<Emitted, Problem>,
+}
+
+pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseStateInfo> {
+    let (id, caller): (LeaseId, _) = (call.path.lease.parse()?, call.request.caller());
+    let (report, _memory) = api.hold_json(call.request, COMMAND_BYTES_MAX).await?;
+    let lease = api.leases().find(&id).await?;
+    let checking = Box::pin(check_report(report, (&api, &caller), &lease));
+    let checked = caller.within_time_limit(api.handle(), checking).await??;
+    let (mut outcomes, mut warnings, mut refused) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let now_ms = api.handle().wall_ms();
+    for Checked { idx, event, body, emitted } in checked {
+        let duration = body.duration_us.map(Duration::from_micros);
+        let mut refuse = |problem: Problem| {
+            let (topic, offset) = (event.topic.clone(), event.delivery.offset.get());
+            refused.push(RefusedAckInfo { topic, offset, detail: problem.detail().to_owned() });
+            problem.detail().to_owned()
+        };
+        let outcome = match emitted {
+            Ok(mut emitted) => {
+                warnings.append(&mut emitted.warnings);
+                match emitted.seal((&id.group, event), (api.publisher(), &caller)).await {
+                    Ok(sections) => outcome(body, sections, now_ms),
+                    Err(problem) if lease.consumer.plan.workers.is_none() => return Err(problem),
+                    Err(problem) => Outcome::WaitForRoom(refuse(problem)),
+                }
+            }
+            Err(problem) => Outcome::Retry(refuse(problem)),
+        };
+        outcomes.push(EventOutcome { idx, outcome, duration });
+    }
+    let LeaseState { n_open, expires_in } =
+        api.leases().report(&id, outcomes, caller.secret()).await?;
+    ok(&LeaseStateInfo { open: n_open, expires_in_ms: millis(expires_in), warnings, refused })
+}
+
+/// Checks the whole report without changing anything.
+async fn check_report<'a>(
+    report: ReportRequest,
+    (api, caller): (&Api, &Caller),
+    lease: &'a Lease,
+) -> Result<Vec<Checked<'a>>, Problem> {
+    // Reversed, because outcomes mostly keep the order of their events.
+    let mut unreported: Vec<_> = lease.events.iter().enumerate().rev().collect();
+    let (mut checked, mut n_bytes) = (Vec::with_capacity(unreported.len()), 0);
+    for body in report.outcomes {
+        let (topic, offset) = (body.topic.as_str(), body.offset);
+        let is_it = |(_, it): &(_, &LeasedEvent)| it.delivery.offset == offset && it.topic == topic;
+        let unknown = || {
+            wrong(format!("{topic}@{offset} is not an event of this lease, or has two outcomes"))
+        };
+        let (idx, event) =
+            unreported.remove(unreported.iter().rposition(is_it).ok_or_else(unknown)?);
+        let emitted = check_outcome(&body, (api, caller), (&lease.consumer, event)).await;
+        match &emitted {
+            Ok(emitted) => n_bytes += emitted.n_bytes(),
+            Err(problem)
+                if lease.consumer.plan.workers.is_some() && is_fault_of_handler(problem) => {}
+            Err(problem) => return Err(problem.clone()),
+        }
+        if REPORT_EMITTED_BYTES_MAX < n_bytes {
+            return Err(wrong(format!(
+                "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
+            )));
+        }
+        checked.push(Checked { idx, event, body, emitted });
+    }
+    Ok(checked)
+}
+
+/// After other problems, the same report can succeed.
+fn is_fault_of_handler(problem: &Problem) -> bool {
+    problem.status().is_client_error() && !matches!(problem.status().as_u16(), 401 | 429)
+}
+
+/// Checks one outcome, and encodes its emitted events.
+async fn check_outcome(
+    body: &ReportedOutcome,
+    (api, caller): (&Api, &Caller),
+    cause: (&Consumer, &LeasedEvent),
+) -> Result<Emitted, Problem> {
+    check_fields(body, cause)?;
+    let mut emitted = Emitted::default();
+    for (number, event) in (1..).zip(&body.emit) {
+        // Thousands of brief checks in a row would hold up the thread.
+        consume_budget().await;
+        let pushed = emitted.push(event, cause, (api.handle(), caller)).await;
+        pushed.map_err(|it| {
+            it.at_part(&format!("emit {number} of {}@{}", body.topic, body.offset))
+        })?;
+    }
+    Ok(emitted)
+}
+
+/// Checks that the fields fit the outcome and the plan.
+fn check_fields(
+    body: &ReportedOutcome,
+    (Consumer { plan, .. }, event): (&Consumer, &LeasedEvent),
+) -> Result<(), Problem> {
+    within("delay_ms", body.delay_ms.unwrap_or_default(), RETRY_DELAY_MS)?;
+    // A handler may cancel all timers and set as many new timers.
+    within("the length of timers", body.timers.len() as u64, 0..=2 * KEY_TIMERS_MAX as u64)?;
+    let has_effects = !body.emit.is_empty() || body.reply.is_some() || body.changes_state();
+    let sets_timer = body.timers.values().any(Option::is_some);
+    let mistakes = [
+        (
+            body.delay_ms.is_some() && body.outcome != OutcomeKind::Retry,
+            "only a retry can have delay_ms",
+        ),
+        (
+            has_effects && body.outcome != OutcomeKind::Ack,
+            "only an ack can have emit, reply, state or timers",
+        ),
+        (
+            body.changes_state() && plan.state_version.is_none(),
+            "state and timers need plan.state_version",
+        ),
+        (
+            body.changes_state() && event.delivery.given_up.is_some(),
+            "a reaction to a dead letter cannot change state or timers",
+        ),
+        (
+            body.state.is_some() && body.delete_state,
+            "an ack cannot have both state and delete_state",
+        ),
+        (
+            sets_timer && !plan.handles_timers(),
+            "the handler has set a timer, but the plan has no handler of timers",
+        ),
+    ];
+    mistakes
+        .into_iter()
+        .find(|&(is_made, _)| is_made)
+        .map_or(Ok(()), |(_, detail)| Err(wrong(detail)))
+}
+
+fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outcome {
+    let error = body.error.take();
+    let error = || error.unwrap_or_else(|| "the consumer gave no reason".to_owned());
+    match (body.outcome, body.delay_ms) {
+        (OutcomeKind::Ack, _) => Outcome::Ack(ack(body, emitted, now_ms)),
+        (OutcomeKind::Skip, _) => Outcome::Skip(error()),
+        (OutcomeKind::Retry, None) => Outcome::Retry(error()),
+        (OutcomeKind::Retry, Some(ms)) => Outcome::RetryIn(Duration::from_millis(ms), error()),
+        (OutcomeKind::Timeout, _) => Outcome::Timeout(error()),
+        (OutcomeKind::DeadLetter, _) => Outcome::DeadLetter(error()),
+        (OutcomeKind::Undecodable, _) => Outcome::Undecodable(error()),
+        (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
+        (OutcomeKind::Release, _) => Outcome::Release,
+    }
+}
+
+fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
+    let (mut edits, due) = (RowEdits::default(), |delay_ms| now_ms.saturating_add(delay_ms));
+    if body.delete_state {
+        edits.push(RowEdit::Delete);
+    }
+    for (name, delay_ms) in body.timers {
+        edits.push(match delay_ms.map(due) {
+            Some(due_ms) => RowEdit::SetTimer { name, due_ms },
+            None => RowEdit::CancelTimer { name },
+        });
+    }
+    if let Some(delay_ms) = body.expire_in_ms {
+        edits.push(RowEdit::SetExpiry { due_ms: delay_ms.map(due) });
+    }
+    let state = body.state.map(|json| Box::<str>::from(json).into_boxed_bytes().into());
+    Ack { emitted, state, edits }
+}

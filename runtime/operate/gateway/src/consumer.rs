@@ -1,0 +1,257 @@
+//! Checks a request for a lease, and turns it into a consumer with a plan.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use tidings_api::{
+    ClientRequest, HandlerRequest, LastResort, LeaseRequest, PlanRequest, RetryPolicyRequest,
+    StartPosition,
+};
+use tidings_core::declaration::{Batching, Limit, TenantLimit};
+use tidings_core::retry::RetryPolicy;
+use tidings_node::http_consumers::{
+    ClientIdentity, Consumer, LeaseError, LeaseTerms, Plan, PlannedHandler, WORKERS_MAX,
+};
+use tidings_node::lifecycle::instance::Program;
+use tidings_node::service::{HandlerPolicy, OnMaxAttempts, headers};
+use tidings_types::credential::TopicPattern;
+use tidings_types::effect::Refused;
+use tidings_types::event::is_word;
+use tidings_types::key::key_hash;
+use tidings_types::layout::command::GroupStart;
+use tidings_types::limits::{
+    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX,
+};
+use tidings_types::name::{GroupName, GroupOwner};
+use tidings_types::seam::millis;
+use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
+
+use crate::caller::Caller;
+use crate::error_codes;
+use crate::limits::{
+    BACK_OFF_MS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
+    LEASE_WAIT_MS_DEFAULT,
+};
+use crate::params::group;
+use crate::problem::Problem;
+
+const CLIENT_ID_BYTES_MAX: usize = 64;
+const PROPAGATED_MAX: u64 = 64;
+
+/// The consumer of a request to the group `name`. A client without an id is known by its `user_agent`.
+pub(crate) fn consumer(
+    name: GroupName,
+    body: &LeaseRequest,
+    (caller, user_agent): (&Caller, &str),
+) -> Result<Consumer, Problem> {
+    if name.owner().is_some() {
+        return Err(LeaseError::GroupOfService { group: name }.into());
+    }
+    let (client, plan) = (client(body.client.as_ref(), (caller, user_agent))?, plan(body)?);
+    if plan.state_version.is_some() {
+        name.timer_topic()
+            .map_err(|error| wrong(format!("the group cannot have timers: {error}")))?;
+    }
+    let group = match client.id {
+        _ if !plan.is_broadcast => name,
+        // The group follows its client from node to node, as it would follow a data directory.
+        Some(id) => name.owned_by(GroupOwner::Directory(id)).map_err(|it| wrong(it.to_string()))?,
+        None => return Err(wrong("plan.broadcast needs client.id, which names the group")),
+    };
+    Ok(Consumer { client, group, plan })
+}
+
+pub(crate) fn terms(body: &LeaseRequest) -> Result<LeaseTerms, Problem> {
+    let n_events_max = within("max_events", body.max_events.unwrap_or(1), LEASE_EVENTS)?;
+    let wait_ms = within("wait_ms", body.wait_ms.unwrap_or(LEASE_WAIT_MS_DEFAULT), LEASE_WAIT_MS)?;
+    let lease_ms = within("lease_ms", body.lease_ms.unwrap_or(LEASE_MS_DEFAULT), LEASE_MS)?;
+    let [wait, duration] = [wait_ms, lease_ms].map(Duration::from_millis);
+    Ok(LeaseTerms { n_events_max: n_events_max as usize, wait, duration })
+}
+
+/// The hash by which all nodes know a client.
+pub(crate) fn client_id(id: &str) -> Result<u64, Problem> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    if (1..=CLIENT_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_allowed) {
+        return Ok(key_hash(&[], id));
+    }
+    Err(wrong(format!(
+        "the id of a client must have 1 to {CLIENT_ID_BYTES_MAX} letters, digits, `_` or `-`"
+    )))
+}
+
+pub(crate) fn within(field: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, Problem> {
+    if range.contains(&value) {
+        return Ok(value);
+    }
+    Err(wrong(format!("{field} is {value}; it must be {} to {}", range.start(), range.end())))
+}
+
+pub(crate) fn wrong(detail: impl Into<String>) -> Problem {
+    Problem::new(error_codes::WRONG_SHAPE, detail)
+}
+
+fn client(
+    body: Option<&ClientRequest>,
+    (caller, user_agent): (&Caller, &str),
+) -> Result<ClientIdentity, Problem> {
+    let cut = |text: &str| text.chars().take(ID_BYTES_MAX).collect();
+    let credential = caller.credential().cloned();
+    let Some(ClientRequest { id, program, version, host, pid, groups }) = body else {
+        let program = Program { name: cut(user_agent), ..Program::default() };
+        return Ok(ClientIdentity { credential, id: None, program, services: Vec::new() });
+    };
+    within("the length of client.groups", groups.len() as u64, 0..=PERMISSIONS_MAX as u64)?;
+    Ok(ClientIdentity {
+        credential,
+        id: Some(client_id(id)?),
+        program: Program { name: cut(program), version: cut(version), host: cut(host), pid: *pid },
+        services: groups.iter().cloned().map(group).collect::<Result<_, _>>()?,
+    })
+}
+
+fn plan(body: &LeaseRequest) -> Result<Plan, Problem> {
+    let default = PlanRequest::default();
+    let options = body.plan.as_ref().unwrap_or(&default);
+    let workers = options.workers.map(|n| within("plan.workers", n, 1..=WORKERS_MAX as u64));
+    let batching = match &options.batch {
+        Some(batch) => Batching {
+            size: within("plan.batch.size", batch.size, LEASE_EVENTS)? as usize,
+            wait: Duration::from_millis(within(
+                "plan.batch.wait_ms",
+                batch.wait_ms,
+                BATCH_WAIT_MS,
+            )?),
+        },
+        None => Batching::default(),
+    };
+    let limit = options.limit.clone().unwrap_or_default();
+    let plan = Plan {
+        handlers: handlers(body, options)?,
+        workers: workers.transpose()?.map(|n| n as usize),
+        creates_topics: !options.handlers.is_empty(),
+        ignored: options.ignore.clone(),
+        start: match options.from {
+            Some(StartPosition::Latest) => GroupStart::Now,
+            // A read model must not start without the events that retention has deleted.
+            _ if options.broadcast => GroupStart::Beginning,
+            _ => GroupStart::Earliest,
+        },
+        is_broadcast: options.broadcast,
+        propagated: options.propagate.clone(),
+        limit: Limit { concurrency: limit.concurrency, per_second: limit.per_second },
+        tenant_limit: options.limit_per_key_prefix.as_ref().map(|it| TenantLimit {
+            separator: it.separator,
+            limit: Limit { concurrency: it.concurrency, per_second: it.per_second },
+        }),
+        batching,
+        state_version: options.state_version,
+    };
+    check_names(&plan).and_then(|()| check_options(&plan))?;
+    Ok(plan)
+}
+
+fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHandler>, Problem> {
+    let retry = retry(options.retry.as_ref(), RetryPolicy::default())?;
+    let policy = HandlerPolicy { retry, ..HandlerPolicy::default() };
+    if !options.handlers.is_empty() {
+        if !body.topics.is_empty() || !body.types.is_empty() {
+            return Err(wrong("plan.handlers replaces topics and types; leave them out"));
+        }
+        return options.handlers.iter().map(|it| handler(it, policy)).collect();
+    }
+    let of = |topics, types| PlannedHandler { topics, types, policy, is_batched: false };
+    let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
+    Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
+}
+
+fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandler, Problem> {
+    if body.topic.is_none() != (body.kind.as_deref() == Some(TIMER_TYPE)) {
+        return Err(wrong(format!("each handler has a topic, except the handler of {TIMER_TYPE}")));
+    }
+    let policy = HandlerPolicy {
+        retry: retry(body.retry.as_ref(), default.retry)?,
+        wait_limit: body.wait_limit_ms.map_or(default.wait_limit, Duration::from_millis),
+        on_max_attempts: match body.on_max_attempts {
+            Some(LastResort::PauseKey) => OnMaxAttempts::PauseKey,
+            Some(LastResort::DeadLetter) | None => OnMaxAttempts::DeadLetter,
+        },
+        reacts: body.on_dead_letter,
+        ..default
+    };
+    let (topics, types) = (patterns(&body.topic)?, body.kind.iter().cloned().collect());
+    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch })
+}
+
+fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<RetryPolicy, Problem> {
+    let Some(&RetryPolicyRequest { first_ms, last_ms, attempts }) = body else {
+        return Ok(default);
+    };
+    let first_ms = first_ms.unwrap_or_else(|| millis(default.min).min(last_ms.unwrap_or(u64::MAX)));
+    let last_ms = last_ms.unwrap_or_else(|| millis(default.max).max(first_ms));
+    Ok(RetryPolicy {
+        min: Duration::from_millis(within("retry.first_ms", first_ms, BACK_OFF_MS)?),
+        max: Duration::from_millis(within(
+            "retry.last_ms",
+            last_ms,
+            first_ms..=*BACK_OFF_MS.end(),
+        )?),
+        attempts: attempts.map_or(default.attempts, u32::from),
+    })
+}
+
+fn patterns<'a>(
+    topics: impl IntoIterator<Item = &'a String>,
+) -> Result<BTreeSet<TopicPattern>, Problem> {
+    topics
+        .into_iter()
+        .map(|it| it.parse().map_err(|error| wrong(format!("topics: {error}"))))
+        .collect()
+}
+
+fn check_names(plan: &Plan) -> Result<(), Problem> {
+    let topics: BTreeSet<_> = plan.handlers.iter().flat_map(|handler| &handler.topics).collect();
+    let handled = plan.handlers.iter().flat_map(|handler| &handler.types);
+    if topics.is_empty() {
+        return Err(wrong("topics must name at least one topic"));
+    }
+    // The log would refuse them too, but only after every node has worked through them.
+    if GROUP_SUBSCRIPTIONS_MAX < topics.len() {
+        return Err(Refused::TooManySubscriptions.into());
+    }
+    if GROUP_TYPES_MAX < plan.handlers.len().max(handled.clone().count() + plan.ignored.len()) {
+        return Err(Refused::TooManyTypes.into());
+    }
+    if let Some(kind) = handled.clone().find(|kind| plan.ignored.contains(*kind)) {
+        return Err(wrong(format!("the type {kind:?} is both handled and ignored")));
+    }
+    if let Some(kind) = handled.chain(&plan.ignored).find(|it| !is_word(it) || *it == EXPIRY_TYPE) {
+        return Err(wrong(format!(
+            "types has {kind:?}, which is no type such as user.signed_up.v1"
+        )));
+    }
+    within("the length of plan.propagate", plan.propagated.len() as u64, 0..=PROPAGATED_MAX)?;
+    match plan.propagated.iter().find(|name| !is_word(name) || headers::is_reserved(name)) {
+        Some(name) => Err(wrong(format!("the header {name:?} cannot be propagated"))),
+        None => Ok(()),
+    }
+}
+
+fn check_options(plan: &Plan) -> Result<(), Problem> {
+    let is_stateful = plan.state_version.is_some();
+    let is_batched = plan.handlers.iter().any(|handler| handler.is_batched);
+    let mistakes = [
+        (
+            is_stateful && plan.is_broadcast,
+            "a stateful service cannot broadcast, because all clients share its state",
+        ),
+        (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
+        (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
+        (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
+    ];
+    mistakes
+        .into_iter()
+        .find(|&(is_made, _)| is_made)
+        .map_or(Ok(()), |(_, detail)| Err(wrong(detail)))
+}
