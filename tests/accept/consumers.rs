@@ -171,7 +171,7 @@ fn consume(node: &Node, flags: &str, script: &str) -> Process {
 fn the_exit_code_of_a_command_is_its_outcome() {
     let node = node_with_sign_ups(2);
     let script = r#"read -r event; case $event in
-        *'"attempt":1,"offset":0,'*) exit 1;;
+        *'"attempt":1,'*'"offset":0,'*) exit 1;;
         *'"offset":1,'*) echo first >&2; echo no address >&2; exit 65;;
         *) echo "$event" >>handled;; esac"#;
     assert!(consume(&node, "-n 3", script).wait(secs(60)).success());

@@ -109,8 +109,10 @@ fn action_of(matched: Matched, path: &str) -> Result<Option<Action>, Problem> {
         Permission::Public | Permission::Credential => Action::Authenticate,
         Permission::Publisher => Action::Publish(topic(param("{topic}"))?),
         Permission::Member => Action::ShowGroup(group(param("{group}"))?),
-        Permission::Consumer => Action::Consume(group(param("{group}"))?),
-        Permission::LeaseHolder => Action::Consume(param("{lease}").parse::<LeaseId>()?.group),
+        Permission::Consumer => Action::Consume(group(param("{group}"))?, Vec::new()),
+        Permission::LeaseHolder => {
+            Action::Consume(param("{lease}").parse::<LeaseId>()?.group, Vec::new())
+        }
         Permission::Operator => return Ok(None),
     }))
 }
@@ -227,8 +229,8 @@ mod tests {
         let name = || group("group".to_owned()).unwrap();
         let expected = [
             ("POST /v1/topics/{topic}/events", Action::Publish(topic("topic".to_owned()).unwrap())),
-            ("POST /v1/groups/{group}/lease", Action::Consume(name())),
-            ("POST /v1/leases/{lease}", Action::Consume(name())),
+            ("POST /v1/groups/{group}/lease", Action::Consume(name(), Vec::new())),
+            ("POST /v1/leases/{lease}", Action::Consume(name(), Vec::new())),
             ("POST /v1/clients/{client}", Action::Authenticate),
             ("GET /v1/groups/{group}", Action::ShowGroup(name())),
             ("GET /v1/groups/{group}/state", Action::ShowGroup(name())),

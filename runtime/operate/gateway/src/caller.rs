@@ -29,8 +29,8 @@ pub(crate) enum Caller {
 pub(crate) enum Action {
     /// Publishes or emits to a topic.
     Publish(TopicName),
-    /// Leases the events of a group, with all topics that the group reads. The leader checks further topics.
-    Consume(GroupName),
+    /// Leases the events of a group: of these topics, and of all topics that the group reads already.
+    Consume(GroupName, Vec<TopicName>),
     /// Reads a group, or the state of one of its keys.
     ShowGroup(GroupName),
     /// Only shows a valid credential, as for the description of the API.
@@ -165,11 +165,13 @@ impl Caller {
             }
             Action::Publish(topic) => (!permissions.may_publish(&topic))
                 .then_some(Forbidden::Publish { credential, topic }),
-            Action::Consume(group) | Action::ShowGroup(group) if !permissions.may_join(&group) => {
+            Action::Consume(group, _) | Action::ShowGroup(group)
+                if !permissions.may_join(&group) =>
+            {
                 Some(Forbidden::Group { credential, group })
             }
-            Action::Consume(group) => {
-                let mut topics = read_topics.into_iter();
+            Action::Consume(group, topics) => {
+                let mut topics = topics.into_iter().chain(read_topics);
                 let topic = topics.find(|topic| !permissions.may_consume(&group, topic));
                 topic.map(|topic| match topic.is_internal() {
                     true => Forbidden::InternalTopic { topic },
@@ -190,7 +192,7 @@ fn invalid_secret() -> Problem {
 impl Action {
     const fn consumed_group(&self) -> Option<&GroupName> {
         match self {
-            Self::Consume(group) => Some(group),
+            Self::Consume(group, _) => Some(group),
             Self::Publish(_) | Self::ShowGroup(_) | Self::Authenticate => None,
         }
     }

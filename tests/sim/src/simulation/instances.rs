@@ -41,7 +41,7 @@ pub(crate) struct Instances {
 fn is_admitted(state: &StateMachine, admission: &Admission) -> bool {
     let instance =
         state.instance(admission.id).filter(|it| it.incarnation == admission.incarnation);
-    let credential = instance.and_then(|it| state.credential(&it.credential));
+    let credential = instance.and_then(|it| state.credential(it.credential.as_ref()?));
     credential.is_some_and(|it| it.verifier == admission.verifier)
 }
 

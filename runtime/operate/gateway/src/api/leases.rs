@@ -69,7 +69,7 @@ async fn wait(
     consumer: &Consumer,
     terms: (LeaseTerms, Hosting),
 ) -> Result<Result<Grant, LeaseError>, Problem> {
-    let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone()));
+    let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
     let refusal = async {
         loop {
             sleep(CREDENTIAL_CHECK_INTERVAL).await;

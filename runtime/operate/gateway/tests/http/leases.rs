@@ -45,7 +45,7 @@ pub(crate) fn ack(offset: u64) -> String {
 }
 
 #[track_caller]
-fn wait_for_group(node: &Served, field: &str, expected: &Value) {
+pub(crate) fn wait_for_group(node: &Served, field: &str, expected: &Value) {
     let has_it = || node.get(GROUP).json()[field] == *expected;
     assert!((0..6_000).any(|_| has_it() || pause()), "{field}: {}", node.get(GROUP).text());
 }
@@ -67,9 +67,9 @@ fn a_key_waits_for_the_outcome_of_its_earlier_event_at_every_node() {
         pause()
     };
     assert!((0..6_000).any(|_| successor.is_leader() || transfer()));
-    wait_for_group(&nodes[1], "members", &json!(["n1"]));
+    wait_for_group(&nodes[1], "members", &json!(["i1"]));
     let nothing = nodes[1].post(LEASE, r#"{"topics":["users"],"wait_ms":200}"#);
-    assert_eq!(nothing.json(), json!({"events": []}));
+    assert_eq!(nothing.json()["events"], json!([]));
 
     let retry = report(0, json!({"outcome": "retry", "error": "no mail server"}));
     assert_eq!(nodes[1].post(&first, &retry).json()["open"], 0);
@@ -114,84 +114,10 @@ fn an_expired_lease_costs_an_attempt_and_a_node_without_clients_leaves() {
     assert_eq!(node.post(&lease, &ack(0)).status, 200);
 
     wait_for_group(&node, "members", &json!([]));
-    assert_eq!(node.get("/v1/services").json(), json!([]));
+    assert!((0..6_000).any(|_| node.get("/v1/instances").json() == json!([]) || pause()));
     publish(&node, &["bob"]);
     let (lease, event) = leased(&node.post(LEASE, ONE_EVENT));
     assert_eq!((event, node.post(&lease, &ack(1)).status), ((1, 1), 200));
-}
-
-/// The old client waits at one node while the new client comes at another. The old client would skip the new
-/// events, so it must be refused until an operator accepts the rollback.
-#[test]
-#[ignore = "takes seconds"]
-fn a_client_that_lacks_a_topic_or_a_type_of_its_group_gets_no_events() {
-    let nodes = Served::start_cluster();
-    for topic in ["users", "orders"] {
-        assert_eq!(nodes[0].post("/v1/topics", &json!({"name": topic}).to_string()).status, 201);
-    }
-    let old = r#"{"topics":["users"],"types":["old.v1"],"wait_ms":30000}"#;
-    let new = |wait_ms: u64| {
-        let (topics, types) = (["users", "orders"], ["old.v1", "a.v1"]);
-        json!({"topics": topics, "types": types, "wait_ms": wait_ms}).to_string()
-    };
-    let refusal = |answer: Answer| {
-        assert_eq!(answer.status, 409, "{}", answer.text());
-        answer.json()["detail"].as_str().unwrap().to_owned()
-    };
-    thread::scope(|scope| {
-        let waiting = scope.spawn(|| nodes[0].post(LEASE, old));
-        wait_for_group(&nodes[1], "members", &json!(["n1"]));
-        assert_eq!(nodes[1].post(LEASE, &new(0)).status, 200);
-        publish(&nodes[1], &["ann"]);
-        assert!(refusal(waiting.join().unwrap()).contains("also reads the topic orders"));
-    });
-    let (lease, event) = leased(&nodes[1].post(LEASE, &new(15_000)));
-    assert_eq!((event, nodes[1].post(&lease, &ack(0)).status), ((0, 1), 200));
-
-    wait_for_group(&nodes[2], "members", &json!([]));
-    assert_eq!(
-        nodes[2].ask("DELETE", "/v1/groups/mail/topics/orders", "", "").json()["topic"],
-        "orders"
-    );
-    assert!(refusal(nodes[0].post(LEASE, old)).contains("handles the type \"a.v1\""));
-    assert!(refusal(nodes[0].post(LEASE, ONE_EVENT)).contains("handles the type"));
-    assert_eq!(nodes[2].post("/v1/groups/mail/forget", r#"{"type":"a.v1"}"#).status, 200);
-    publish(&nodes[1], &["bob"]);
-    assert_eq!(leased(&nodes[0].post(LEASE, old)).1, (1, 1));
-}
-
-/// The canary has gone, so nothing runs the group. Its removal would deliver all settled events again.
-#[test]
-#[ignore = "takes seconds"]
-fn after_a_withdrawn_canary_the_problem_names_the_clients_and_a_remedy_that_loses_nothing() {
-    let nodes = Served::start_cluster();
-    assert_eq!(nodes[0].post("/v1/topics", r#"{"name":"users"}"#).status, 201);
-    let lease = |types: &[&str]| {
-        nodes[0]
-            .post(LEASE, &json!({"topics": ["users"], "types": types, "wait_ms": 0}).to_string())
-            .status
-    };
-    let problem_with = |command: &str| {
-        let problems = || nodes[1].get("/v1/status").json()["problems"].take();
-        let is_only = |all: &Value| all[0]["command"] == command && all[1].is_null();
-        let found = (0..6_000).map(|_| problems()).find(|all| is_only(all) || pause());
-        found.unwrap_or_else(|| panic!("{}", problems()))[0].to_string()
-    };
-    assert_eq!(lease(&["a.v1", "b.v1"]), 200);
-    wait_for_group(&nodes[1], "members", &json!([]));
-    publish(&nodes[0], &["ann", "bob"]);
-    assert_eq!(lease(&["a.v1"]), 409);
-    let problem = problem_with("tidings group forget mail --type b.v1");
-    assert!(problem.contains("lack the type b.v1") && problem.contains(" at n1"), "{problem}");
-
-    assert_eq!(nodes[0].post(EVENTS, r#"{"type":"b.v1","key":"cy","data":1}"#).status, 201);
-    assert!(
-        problem_with("tidings group forget mail --type b.v1 --dry-run")
-            .contains("1 pending event ")
-    );
-    let forgotten = nodes[2].post("/v1/groups/mail/forget", r#"{"type":"b.v1"}"#).json();
-    assert_eq!((&forgotten["waiting_events"], lease(&["a.v1"])), (&json!(1), 200));
-    assert!(problem_with("tidings group ls").contains("mail has lost 1 unhandled event"));
 }
 
 /// The group is deleted while the node is away from it, and the next request creates it again.
@@ -225,9 +151,14 @@ fn bad_requests_change_nothing() {
     for (path, body, code) in [
         (LEASE, r#"{"topics":[]}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"types":[""]}"#, "T0203"),
-        (LEASE, r#"{"topics":["users"],"max_events":33}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"max_events":257}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"wait_ms":30001}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"lease_ms":999}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"client":{"id":"a b"}}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"plan":{"broadcast":true}}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"plan":{"workers":0}}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"plan":{"retry":{"first_ms":9,"last_ms":1}}}"#, "T0203"),
+        (LEASE, r#"{"plan":{"handlers":[{"type":"a.v1"}]}}"#, "T0203"),
         (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
         (&of_service, ONE_EVENT, "T0307"),
         ("/v1/groups/mail.n1/lease", ONE_EVENT, "T0307"),
@@ -247,6 +178,7 @@ fn bad_requests_change_nothing() {
         report(0, json!({"outcome": "skip", "emit": [{"topic": "a", "type": "a", "data": 1}]})),
         report(0, json!({"outcome": "ack", "emit": [{"topic": "a", "type": "a b", "data": 1}]})),
         report(0, json!({"outcome": "ack", "delay_ms": 5})),
+        report(0, json!({"outcome": "ack", "state": 5})),
     ] {
         assert_eq!(node.post(&lease, &bad).status, 422, "{bad}");
     }

@@ -1,6 +1,7 @@
 //! The gateway as its clients see it, over real sockets, in front of a real node.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
+mod clients;
 mod cloudevents;
 mod cluster;
 mod common;

@@ -1,5 +1,6 @@
 //! `tidings consume`: runs a command for each event of a consumer group, through the two routes for leases.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStderr, Command, ExitStatus, Stdio};
@@ -9,8 +10,11 @@ use std::time::Duration;
 use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
 use serde_json::value::RawValue;
-use tidings::api::routes::{Lease, Report};
-use tidings::api::{LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome};
+use tidings::api::routes::{Lease, Report, StopClient};
+use tidings::api::{
+    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome,
+    StopClientRequest,
+};
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -51,8 +55,7 @@ pub(crate) struct Args {
     /// Topic that the group reads; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Event type that the command knows; can be repeated. After a newer consumer has named a further type or
-    /// topic, this one is refused instead of getting events that it does not know
+    /// Event type that the command gets; can be repeated [default: all types]
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
     /// Time after which the event of a consumer that has crashed is retried
@@ -75,13 +78,15 @@ struct Position {
 struct Consumer<'a> {
     context: &'a Context,
     client: NodeClient,
+    identity: ClientRequest,
     args: Args,
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let mut n_left = args.number.unwrap_or(u64::MAX);
-    let consumer = Consumer { context, client: context.client_of_service()?, args };
+    let consumer =
+        Consumer { context, client: context.client_of_service()?, identity: identity(), args };
     let (mut last_error, mut is_stopping) = (String::new(), false);
     context.output.hint("waiting for events; press Ctrl-C to stop");
     while 0 < n_left && !is_stopping {
@@ -100,7 +105,24 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             }
         };
     }
+    // Otherwise the node notices the end after a few seconds.
+    let stopped = StopClientRequest { state: ClientState::Stopped };
+    let _ =
+        timeout(WAIT, consumer.client.call(StopClient::request(&consumer.identity.id, &stopped)))
+            .await;
     Ok(())
+}
+
+/// This process, as operators see it among the instances.
+fn identity() -> ClientRequest {
+    let (pid, host) = (std::process::id(), std::fs::read_to_string("/proc/sys/kernel/hostname"));
+    ClientRequest {
+        id: format!("{:016x}", RandomState::new().hash_one(pid)),
+        program: "tidings consume".to_owned(),
+        host: host.unwrap_or_default().trim().to_owned(),
+        pid,
+        ..ClientRequest::default()
+    }
 }
 
 async fn next_signal([terminate, interrupt]: &mut [Signal; 2]) {
@@ -117,7 +139,7 @@ impl Consumer<'_> {
         let body = LeaseRequest {
             topics: topics.iter().cloned().collect(),
             types: types.iter().cloned().collect(),
-            client: None,
+            client: Some(self.identity.clone()),
             plan: None,
             max_events: None,
             wait_ms: Some(millis(WAIT)),

@@ -1,0 +1,298 @@
+//! A client over HTTP is an instance: it has routing, runs, keyed state, timers and the protections of a Rust service.
+
+use std::thread;
+
+use serde_json::{Value, json};
+
+use crate::common::{Served, pause};
+use crate::leases::{LEASE, publish, wait_for_group};
+use crate::{EVENTS, served};
+
+/// A client of the group `mail`, with the body of its requests.
+struct Client<'a>(&'a Served, Value);
+
+impl<'a> Client<'a> {
+    /// It handles `a.v1` from `users`, unless the plan has handlers.
+    fn new(node: &'a Served, id: &str, mut plan: Value) -> Self {
+        if plan["handlers"].is_null() {
+            plan["handlers"] = json!([{"topic": "users", "type": "a.v1"}]);
+        }
+        let client = json!({"id": id, "program": id, "pid": 7});
+        Self(
+            node,
+            json!({"client": client, "plan": plan, "max_events": 256, "wait_ms": 0, "lease_ms": 600_000}),
+        )
+    }
+
+    #[track_caller]
+    fn ask(&self) -> Value {
+        let answer = self.0.post(LEASE, &self.1.to_string());
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()
+    }
+
+    #[track_caller]
+    fn lease(&self) -> Value {
+        (0..600).map(|_| self.ask()).find(|it| !events(it).is_empty()).expect("no event has come")
+    }
+
+    /// Reports the outcomes of the events with these indices.
+    #[track_caller]
+    fn report(&self, lease: &Value, outcomes: impl IntoIterator<Item = (usize, Value)>) -> Value {
+        let complete = |(idx, mut outcome): (usize, Value)| {
+            ["topic", "offset"]
+                .iter()
+                .for_each(|it| outcome[it] = lease["events"][idx][it].clone());
+            outcome["duration_us"] = 1.into();
+            outcome
+        };
+        let body = json!({"outcomes": outcomes.into_iter().map(complete).collect::<Vec<_>>()});
+        let answer = self
+            .0
+            .post(&format!("/v1/leases/{}", lease["lease"].as_str().unwrap()), &body.to_string());
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()
+    }
+
+    fn report_all(&self, lease: &Value, outcome: &Value) {
+        self.report(lease, (0..events(lease).len()).map(|idx| (idx, outcome.clone())));
+    }
+
+    /// Shows the leader that the handler is fast, so that it forms long runs.
+    fn warm_up(&self) {
+        self.ask();
+        for _ in 0..12 {
+            publish(self.0, &["warm"]);
+            self.report_all(&self.lease(), &ack());
+        }
+        wait_for_group(self.0, "lag", &json!(0));
+    }
+
+    fn say(&self, state: &str) {
+        let path = format!("/v1/clients/{}", self.1["client"]["id"].as_str().unwrap());
+        assert_eq!(self.0.post(&path, &json!({"state": state}).to_string()).status, 200);
+    }
+}
+
+fn ack() -> Value {
+    json!({"outcome": "ack"})
+}
+
+fn events(lease: &Value) -> &[Value] {
+    lease["events"].as_array().unwrap()
+}
+
+fn column(lease: &Value, field: &str) -> Value {
+    events(lease).iter().map(|event| event[field].clone()).collect()
+}
+
+#[track_caller]
+fn wait_for(node: &Served, path: &str, is_there: impl Fn(&Value) -> bool) {
+    let is_there = || is_there(&node.get(path).json());
+    assert!((0..6_000).any(|_| is_there() || pause()), "{}", node.get(path).text());
+}
+
+#[test]
+fn a_withdrawn_canary_holds_up_only_the_keys_of_its_type() {
+    let node = served();
+    let handlers = json!([{"topic": "users", "type": "a.v1"}, {"topic": "users", "type": "b.v1"}]);
+    let canary = Client::new(&node, "canary", json!({"handlers": handlers}));
+    canary.ask();
+    canary.say("stopped");
+    for (kind, key) in [("b.v1", "ann"), ("unknown.v1", "bob")] {
+        assert_eq!(
+            node.post(EVENTS, &json!({"type": kind, "key": key, "data": 1}).to_string()).status,
+            201
+        );
+    }
+    publish(&node, &["ann", "bob"]);
+    let old = Client(
+        &node,
+        json!({"topics": ["users"], "types": ["a.v1"], "max_events": 9, "wait_ms": 0}),
+    );
+    let lease = old.lease();
+    assert_eq!(column(&lease, "offset"), json!([3]));
+    old.report_all(&lease, &ack());
+    wait_for_group(&node, "lag", &json!(2));
+    assert_eq!(column(&canary.lease(), "type"), json!(["b.v1"]));
+}
+
+#[test]
+fn a_client_behind_a_load_balancer_is_one_instance_until_it_stops() {
+    let nodes = Served::start_cluster();
+    let client_at = |node| Client::new(node, "mailer", json!({"workers": 2}));
+    let instances: Vec<_> = thread::scope(|scope| {
+        let asking: Vec<_> =
+            nodes.iter().map(|it| scope.spawn(move || client_at(it).ask())).collect();
+        asking.into_iter().map(|it| it.join().unwrap()["instance"].take()).collect()
+    });
+    assert!(instances.iter().all(|it| *it == instances[0]), "{instances:?}");
+    publish(&nodes[0], &["ann"]);
+    client_at(&nodes[1]).lease();
+    let is_only = |all: &Value, state| {
+        all[0]["program"] == "mailer" && all[0]["state"] == state && all[1].is_null()
+    };
+    wait_for(&nodes[2], "/v1/instances", |all| is_only(all, "ready"));
+
+    client_at(&nodes[0]).say("draining");
+    publish(&nodes[0], &["bob"]);
+    assert_eq!(client_at(&nodes[1]).ask()["events"], json!([]));
+    client_at(&nodes[2]).say("stopped");
+    wait_for(&nodes[2], "/v1/instances", |all| *all == json!([]));
+    let lease = Client::new(&nodes[0], "next", json!({"workers": 1})).lease();
+    assert_eq!(
+        [&lease["events"][0]["key"], &lease["events"][0]["attempt"]],
+        [&json!("ann"), &json!(1)]
+    );
+}
+
+/// The client reports backwards, repeats a report, and acknowledges an event behind a failure.
+#[test]
+fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
+    let node = served();
+    let client = Client::new(&node, "a", json!({"workers": 1, "state_version": 1}));
+    client.warm_up();
+    publish(&node, &["ann", "ann", "ann"]);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "state"), json!([{"version": 1}, null, null]));
+    let set = |state: u64| json!({"outcome": "ack", "state": state});
+    let forbidden =
+        json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "type": "a b", "data": 1}]});
+    assert_eq!(client.report(&lease, [(2, set(3))])["open"], 2);
+    let answer = client.report(&lease, [(2, set(3)), (1, forbidden), (0, set(1))]);
+    assert_eq!([&answer["open"], &answer["refused"][0]["offset"]], [0, 13]);
+
+    for (offset, attempt, seen) in [(13, 2, 1), (14, 1, 2)] {
+        let lease = client.lease();
+        let event = &lease["events"][0];
+        assert_eq!(
+            [&event["offset"], &event["attempt"], &event["state"]["value"]],
+            [offset, attempt, seen]
+        );
+        client.report(&lease, [(0, set(seen + 1))]);
+    }
+    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| it["state"] == 3);
+}
+
+#[test]
+fn released_events_do_not_wait_for_the_slow_event_of_their_run() {
+    let node = served();
+    let client = Client::new(&node, "a", json!({"workers": 1}));
+    client.warm_up();
+    publish(&node, &["slow", "bob"]);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "key"), json!(["slow", "bob"]));
+    client.report(&lease, [(1, json!({"outcome": "release"}))]);
+    let other = Client::new(&node, "b", json!({"workers": 1})).lease();
+    assert_eq!([column(&other, "key"), column(&other, "attempt")], [json!(["bob"]), json!([1])]);
+}
+
+#[test]
+fn a_timer_comes_unless_an_earlier_event_cancels_it_and_an_expiry_deletes_the_state() {
+    let node = served();
+    let handlers = json!([{"topic": "users", "type": "a.v1"}, {"type": "tidings.timer.v1"}]);
+    let client =
+        Client::new(&node, "a", json!({"workers": 1, "state_version": 1, "handlers": handlers}));
+    client.warm_up();
+    publish(&node, &["ann"]);
+    let first = client.lease();
+    publish(&node, &["ann"]);
+    client.report_all(
+        &first,
+        &json!({"outcome": "ack", "state": 1, "timers": {"cancelled": 0, "kept": 1}}),
+    );
+    wait_for(&node, "/v1/topics/tidings.timers.mail/events", |page| page["next"] == 2);
+    let lease = client.lease();
+    assert_eq!(column(&lease, "type"), json!(["a.v1"]));
+    client.report_all(&lease, &json!({"outcome": "ack", "timers": {"cancelled": null}}));
+    let lease = client.lease();
+    assert_eq!(lease["events"][0]["data"]["name"], "kept");
+    assert_eq!(column(&lease, "state"), json!([{"version": 1, "value": 1}]));
+    client.report_all(&lease, &json!({"outcome": "ack", "expire_in_ms": 0}));
+    wait_for(&node, "/v1/groups/mail/state?key=ann", |it| {
+        assert_eq!(client.ask()["events"], json!([]));
+        it["state"].is_null()
+    });
+}
+
+#[test]
+fn the_state_of_a_newer_version_waits_for_that_version() {
+    let node = served();
+    let [old, new] =
+        [1, 2].map(|it| Client::new(&node, &format!("v{it}"), json!({"state_version": it})));
+    publish(&node, &["ann", "ann"]);
+    new.report_all(&new.lease(), &json!({"outcome": "ack", "state": "new"}));
+    wait_for(&node, "/v1/groups/mail", |group| {
+        assert_eq!(old.ask()["events"], json!([]));
+        group.to_string().contains("knows only version 1")
+    });
+    assert_eq!(column(&new.lease(), "state"), json!([{"version": 2, "value": "new"}]));
+}
+
+#[test]
+fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
+    let node = served();
+    publish(&node, &["early"]);
+    let handler =
+        json!({"topic": "users", "type": "a.v1", "retry": {"attempts": 2}, "on_dead_letter": true});
+    let client = Client::new(&node, "a", json!({"from": "latest", "handlers": [handler]}));
+    assert_eq!(client.ask()["events"], json!([]));
+    publish(&node, &["ann"]);
+    for outcome in ["retry", "timeout"] {
+        client.report_all(&client.lease(), &json!({"outcome": outcome, "error": "no answer"}));
+    }
+    let lease = client.lease();
+    assert_eq!(lease["events"][0]["given_up"]["error"], "no answer");
+    client.report_all(
+        &lease,
+        &json!({"outcome": "ack", "emit": [{"topic": "alarms", "type": "a", "data": 1}]}),
+    );
+    wait_for(&node, "/v1/groups/mail/dead/users/1", |dead| dead["message"] == "no answer");
+    assert_eq!(node.get("/v1/topics/alarms/events").json()["next"], 1);
+}
+
+/// With one attempt, any failed attempt would make a dead letter.
+#[test]
+#[ignore = "takes seconds"]
+fn an_event_that_crashes_its_clients_takes_no_other_event_with_it() {
+    let node = served();
+    let mut client = Client::new(&node, "a", json!({"workers": 1, "retry": {"attempts": 1}}));
+    client.warm_up();
+    client.1["lease_ms"] = 1_000.into();
+    publish(&node, &["ann", "poison", "bob"]);
+    wait_for(&node, "/v1/groups/mail", |group| {
+        let lease = client.ask();
+        if !events(&lease).is_empty() && events(&lease).iter().all(|it| it["key"] != "poison") {
+            client.report_all(&lease, &ack());
+        }
+        group["lag"] == 0
+    });
+    let is_dead = |offset| node.get(&format!("/v1/groups/mail/dead/users/{offset}")).status == 200;
+    assert_eq!([12, 13, 14].map(is_dead), [false, true, false]);
+}
+
+/// Together, the events are several times as large as the window of the relay.
+#[test]
+#[ignore = "takes seconds"]
+fn large_events_reach_the_clients_of_a_follower() {
+    let nodes = Served::start_cluster();
+    let follower = nodes.iter().find(|it| !it.admin.node().is_leader()).unwrap();
+    let clients = ["a", "b", "c"].map(|id| Client::new(follower, id, json!({"broadcast": true})));
+    clients.iter().for_each(|client| drop(client.ask()));
+    let event = json!({"type": "a.v1", "data": "x".repeat(800_000)}).to_string();
+    (0..6).for_each(|_| assert_eq!(follower.post(EVENTS, &event).status, 201));
+    thread::scope(|scope| {
+        for client in &clients {
+            scope.spawn(|| {
+                let mut n_events = 0;
+                while n_events < 6 {
+                    let lease = client.lease();
+                    client.report_all(&lease, &ack());
+                    n_events += events(&lease).len();
+                }
+                client.say("stopped");
+            });
+        }
+    });
+    wait_for(follower, "/v1/groups", |groups| *groups == json!([]));
+}
