@@ -53,6 +53,7 @@ mod resources;
 mod schemas;
 mod startup;
 mod state;
+mod test_mode;
 mod traces;
 mod verify;
 mod waiting;

@@ -109,6 +109,7 @@ cluster = call("showStatus")["cluster"]
 call("exportRows", cluster=cluster)
 call("exportEntries", cluster=cluster, first=1, last=1)
 call("exportEvents", cluster=cluster, topic=1, end=1, **{"from": 0})
+call("advanceTime", {"ms": 0}, 409)
 call("explainCode", code="T0122")
 for operation_id in sorted(uncalled):
     method, _, operation = operations[operation_id]

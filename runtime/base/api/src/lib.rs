@@ -28,6 +28,7 @@ pub mod routes;
 mod schemas;
 mod services;
 mod state;
+mod test_mode;
 mod text;
 mod topics;
 
@@ -51,5 +52,6 @@ pub use request::*;
 pub use schemas::*;
 pub use services::*;
 pub use state::*;
+pub use test_mode::*;
 pub use text::*;
 pub use topics::*;

@@ -12,7 +12,7 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 use crate::{
     backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, events::*,
     fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*, schemas::*,
-    services::*, state::*, topics::*,
+    services::*, state::*, test_mode::*, topics::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -197,6 +197,11 @@ routes! {
         ExplainCode(code) = GET "/v1/problems/{code}" for Operator => 200, json ErrorCodeInfo;
         /// Get the OpenAPI document of this API.
         DescribeApi() = GET "/v1/openapi.json" for Credential => 200, json Value;
+    }
+    "tests" {
+        /// Skip time, and wait until the events that become due are settled. Only a node of `tidings serve --test`
+        /// allows this.
+        AdvanceTime() = POST "/v1/test/advance" for Operator, body AdvanceRequest => 200, json AdvanceInfo;
     }
     // Orchestrators and load balancers send their probes without a token.
     "monitoring" {

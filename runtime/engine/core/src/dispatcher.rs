@@ -79,6 +79,7 @@ use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::offset::Offset;
 use tidings_types::store::{StoreWrite, Table};
 
 use crate::backlog::Backlog;
@@ -398,6 +399,23 @@ impl Dispatcher {
             PoisonEvent { group, topic, offset, n_crashes }
         };
         ids.map(describe).collect()
+    }
+
+    /// The events of a group that its running members have got and not reported.
+    pub(crate) fn running_events(&self, group: GroupId) -> Vec<(TopicId, Offset)> {
+        let Some(GroupDispatcher { members, scheduler, .. }) = self.groups.get(&group) else {
+            return Vec::new();
+        };
+        let ids = members.declarations().flat_map(|(idx, _)| scheduler.batches().unreported(idx));
+        ids.map(|id| scheduler.get(id)).map(|event| (event.topic, event.offset)).collect()
+    }
+
+    /// For how long each group has nothing to do, without the groups to which time alone brings no work.
+    pub(crate) fn idle_ms(&self, now: Clocks) -> impl Iterator<Item = (GroupId, u64)> {
+        self.groups.iter().filter_map(move |(&group, found)| {
+            let is_proposing = self.proposals.has_any_of(group);
+            Some((group, if is_proposing { 0 } else { found.idle_ms(now, &self.sessions)? }))
+        })
     }
 
     /// Number of groups that subscribe to a topic.

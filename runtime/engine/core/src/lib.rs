@@ -59,5 +59,5 @@ mod process;
 pub use input::{Input, StateEdit};
 pub use message::{CommandFailure, CommandResult, Message};
 pub use output::{Note, Notice, Output, PauseReason, PublishedBatch};
-pub use process::{Leader, Parts, Process};
+pub use process::{Leader, NextWork, Parts, Process};
 pub use task::{Task, TaskResult};

@@ -33,6 +33,8 @@ mod leader;
 
 mod memberships;
 
+mod next_work;
+
 mod peers;
 
 mod publish_rates;
@@ -86,6 +88,7 @@ use crate::session::{SessionId, ToLeader, ToMember};
 use crate::task::{Done, EventRead, ReadResult, StoreResult, Task};
 
 pub use leader::Leader;
+pub use next_work::NextWork;
 
 /// The stage that a stopping process has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +159,8 @@ pub struct Process<R> {
     member: Member,
     /// Pending delivery work, in order.
     work: VecDeque<Work>,
+    /// The reads of the dispatcher that the driver has not finished.
+    n_reads: usize,
     tick_at: Duration,
     /// The earliest time that delivery or the scheduled events have requested.
     wake_at: Duration,
@@ -265,6 +270,7 @@ impl<R> Process<R> {
             detector: timeout_factor.map(FailureDetector::new),
             member,
             work: VecDeque::new(),
+            n_reads: 0,
             tick_at: now.mono,
             wake_at: Duration::MAX,
             is_stopping: false,
@@ -346,10 +352,8 @@ impl<R> Process<R> {
             }
             Input::TaskDone(result) => match result.0 {
                 Done::Replica(input, _) => self.step_replica(now, input, out),
-                Done::StoreRead(result) => self.work.push_back(Work::StoreRead(result)),
-                Done::EventsRead(read, result) => {
-                    self.work.push_back(Work::EventsRead(read, result))
-                }
+                Done::StoreRead(result) => self.end_read(Work::StoreRead(result)),
+                Done::EventsRead(read, result) => self.end_read(Work::EventsRead(read, result)),
                 Done::ScheduledRead(found) => self.scheduled_read(now, found, out),
             },
             Input::Member(input) => self.service_input(input),

@@ -20,6 +20,7 @@ pub mod publish;
 pub mod reader;
 pub mod reports;
 mod schemas;
+pub mod test_time;
 
 use std::fmt;
 use std::sync::Arc;

@@ -42,6 +42,7 @@ pub(crate) mod scheduled;
 pub(crate) mod schemas;
 pub(crate) mod services;
 pub(crate) mod state;
+pub(crate) mod test_mode;
 pub(crate) mod topics;
 
 /// State of all handlers. Cheap to clone.

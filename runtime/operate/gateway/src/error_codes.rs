@@ -156,6 +156,8 @@ codes! {
         "send the same request again, or to another node; `tidings status` says more";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"
         "restart the process; the detail names the cause, and no event is lost";
+    NOT_SETTLED = "T0340" 409 Never "events of a test did not settle"
+        "look at the handler that the detail names, or advance in smaller steps; the clock stays where it is";
 }
 
 #[cfg(test)]

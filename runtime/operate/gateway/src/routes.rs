@@ -12,7 +12,8 @@ use tidings_api::{Endpoint, Permission};
 
 use crate::api::{
     Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
-    groups, leases, probes, publish, reports, scheduled, schemas, services, state, topics,
+    groups, leases, probes, publish, reports, scheduled, schemas, services, state, test_mode,
+    topics,
 };
 use crate::error_codes;
 use crate::forward::AnsweredBy;
@@ -114,6 +115,7 @@ handlers! {
     ListIncidents: AnyNode, cluster::incidents;
     ExplainCode: AnyNode, probes::problem;
     DescribeApi: AnyNode, files::openapi;
+    AdvanceTime: AnyNode, test_mode::advance;
     Livez: AnyNode, probes::live;
     Startupz: AnyNode, probes::live;
     Readyz: AnyNode, probes::ready;

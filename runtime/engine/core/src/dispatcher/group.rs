@@ -27,7 +27,7 @@ use tidings_types::limits::{BREAKER_PROBE_INTERVAL, EVENT_CRASHES_MAX, POISON_EV
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
-use crate::backlog::Backlog;
+use crate::backlog::{Backlog, WaitReason};
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::MemberIdx;
@@ -39,7 +39,7 @@ use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
 use crate::dispatcher::pending_proposals::PendingProposal;
 use crate::dispatcher::scheduler::{BatchSize, Blame, Scheduler};
-use crate::dispatcher::step::StepContext;
+use crate::dispatcher::step::{Clocks, Sessions, StepContext};
 use crate::dispatcher::timers::Timers;
 use crate::dispatcher::tracked_events::{Stage, TrackedId};
 use crate::output::{Notice, PauseReason};
@@ -84,6 +84,8 @@ pub(super) struct GroupDispatcher {
     is_reported_full: bool,
     /// The last batch had retries, so first attempts are next.
     has_retried: bool,
+    /// The cluster time at which the next wait ends, apart from the wait for a timer.
+    wait_end_ms: Option<u64>,
     /// The time of the last requested wake-up.
     requested_wake_ms: Option<u64>,
     /// Changed since the last [`advance`](Self::advance).
@@ -281,6 +283,22 @@ impl GroupDispatcher {
         events.n_delivered() == if is_quota_full { events.count(Stage::DeadLettering) } else { 0 }
     }
 
+    /// For how long the group has nothing to do; `None` if time alone brings no work.
+    pub(super) fn idle_ms(&self, now: Clocks, sessions: &Sessions) -> Option<u64> {
+        let has_due_events = || {
+            let reasons = self.scheduler.backlog(self.outcome_queue.is_quota_full()).reasons;
+            self.scan.has_unread() || reasons.iter().any(|it| it.reason == WaitReason::FreeWorker)
+        };
+        let awaits_workers = !self.is_paused && self.members.awaits_workers(sessions);
+        if !self.is_group_idle() || awaits_workers && has_due_events() {
+            return Some(0);
+        }
+        let timer_ms = self.timers.as_ref().and_then(Timers::next_ms);
+        let until_timer = timer_ms.map(|at_ms| at_ms.saturating_sub(now.wall_ms));
+        let until_wait_end = self.wait_end_ms.map(|at_ms| at_ms.saturating_sub(now.cluster_ms));
+        until_timer.into_iter().chain(until_wait_end).min()
+    }
+
     pub(super) fn backlog(&self, now_ms: u64) -> Backlog {
         Backlog {
             n_unread: self.scan.n_unread(),
@@ -395,11 +413,12 @@ impl GroupDispatcher {
             .chain(self.scan.wakes_ms())
             .chain(self.scheduler.row_wake_ms())
             .chain(self.commits.wake_ms())
-            .chain(self.timers.as_ref().and_then(|timers| timers.wake_ms(step)))
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));
-        let next_ms = times.filter(|&time| now_ms < time).min();
+        self.wait_end_ms = times.filter(|&time| now_ms < time).min();
+        let timer_ms = self.timers.as_ref().and_then(|timers| timers.wake_ms(step));
+        let next_ms = timer_ms.filter(|&it| now_ms < it).into_iter().chain(self.wait_end_ms).min();
         let requested_ms = self.requested_wake_ms.filter(|&requested_ms| now_ms < requested_ms);
         let wake_ms = next_ms
             .filter(|&next_ms| requested_ms.is_none_or(|requested_ms| next_ms < requested_ms));

@@ -238,6 +238,12 @@ impl GroupMembers {
         self.declarations().map(|(member_idx, _)| self.get(member_idx).n_workers)
     }
 
+    /// Whether the group has members, but none of them takes events yet.
+    pub(super) fn awaits_workers(&self, sessions: &Sessions) -> bool {
+        self.members.iter().any(|member| member.member_incarnation.is_some())
+            && (!self.can_deliver(sessions) || self.candidates(sessions).next().is_none())
+    }
+
     /// The members that have workers and take events.
     pub(super) fn candidates(&self, sessions: &Sessions) -> impl Iterator<Item = Candidate> {
         let able = self.iter().filter(|(_, it)| 0 < it.n_workers && it.can_deliver(sessions));

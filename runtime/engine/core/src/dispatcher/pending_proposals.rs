@@ -127,6 +127,10 @@ impl PendingProposals {
         self.in_flight.get(&token).map(|&(group, _)| group)
     }
 
+    pub(super) fn has_any_of(&self, group: GroupId) -> bool {
+        self.in_flight.values().any(|(of_group, _)| *of_group == group)
+    }
+
     pub(super) fn clear(&mut self) {
         self.in_flight.clear();
     }

@@ -102,6 +102,11 @@ impl Timers {
         self.note(0);
     }
 
+    /// The wall time at which the next timer can be due.
+    pub(super) const fn next_ms(&self) -> Option<u64> {
+        self.next_ms
+    }
+
     /// The cluster time at which the next timer may be read.
     pub(super) fn wake_ms(&self, step: &StepContext<'_>) -> Option<u64> {
         let wait_ms = self.next_ms?.saturating_sub(step.wall_ms).min(WAIT_MAX_MS);

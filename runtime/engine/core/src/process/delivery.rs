@@ -243,12 +243,14 @@ impl<R> Process<R> {
     fn start_reads(&mut self, out: &mut Vec<Output<R>>) {
         let Some(reader) = &self.reader else { return };
         let store_reads = self.dispatcher.outbox().store_reads.drain(..);
+        self.n_reads += store_reads.len();
         out.extend(store_reads.map(|read| Output::Run(Task::ReadStore(read))));
         for read in self.dispatcher.outbox().reads.drain(..) {
             let result = match reader.read_tail(read.topic, read.from, read.max_bytes) {
                 TailRead::Hit(blocks) => ReadResult::Blocks(blocks),
                 TailRead::End => ReadResult::End,
                 TailRead::Miss => {
+                    self.n_reads += 1;
                     out.push(Output::Run(Task::ReadEvents(read)));
                     continue;
                 }
@@ -256,6 +258,12 @@ impl<R> Process<R> {
             // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
             self.work.push_back(Work::EventsRead(read, result));
         }
+    }
+
+    /// Queues the result of a read that the driver has made.
+    pub(super) fn end_read(&mut self, result: Work) {
+        self.n_reads = self.n_reads.saturating_sub(1);
+        self.work.push_back(result);
     }
 
     /// The reply renews the member's lease. It follows all earlier messages to the member.

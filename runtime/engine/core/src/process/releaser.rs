@@ -107,6 +107,11 @@ impl Releaser {
         None
     }
 
+    /// Whether no read and no command is under way.
+    pub(crate) const fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle)
+    }
+
     /// The wall time at which the next event can be due.
     pub(crate) const fn next_ms(&self) -> Option<u64> {
         self.next_ms

@@ -62,7 +62,7 @@ use crate::service::spec::{BoxFuture, ServiceSpec};
 use crate::shared::running_file::RunningFile;
 use crate::shared::topic_store::{TopicStore, stored_here};
 use crate::telemetry::observer::Observer;
-use crate::time::clock::SystemClock;
+use crate::time::clock::{SkippingClock, SystemClock};
 
 /// Options of a node.
 #[derive(Clone, Debug)]
@@ -81,6 +81,9 @@ pub struct NodeOptions {
     pub store: Option<Arc<dyn TopicStore>>,
     /// Triples the heartbeat and election timeouts, for slow or overloaded machines.
     pub relaxed: bool,
+    /// Allows [`NodeHandle::advance_time`]. Only for a lone node without a port for instances, because other
+    /// processes would not follow.
+    pub can_skip_time: bool,
     /// How long shutdown waits for running handlers.
     pub drain_timeout: Duration,
     /// Bytes of events that this node holds for delivery while it leads.
@@ -137,6 +140,7 @@ impl NodeOptions {
             services: Vec::new(),
             store: None,
             relaxed: false,
+            can_skip_time: false,
             drain_timeout: DRAIN_TIMEOUT,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             retention: Retention::FOREVER,
@@ -250,7 +254,8 @@ pub fn start(options: NodeOptions) -> BoxFuture<'static, Result<RunningNode, Sta
 
 async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> {
     check_services(&options.services, options.node.into())?;
-    let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+    let test_clock = options.can_skip_time.then(|| Arc::new(SkippingClock::start()));
+    let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
     let (started, drain_timeout) = (clock.now(), options.drain_timeout);
     descriptors::fill_reserves();
     let threads = NodeThreads::start();
@@ -304,6 +309,9 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         return Err(error);
     }
     let handle = actors.handle.clone();
+    if let Some(clock) = test_clock {
+        handle.shared.test_clock.get_or_init(|| clock);
+    }
     threads.monitor(Arc::clone(&handle.shared.shortages));
     threads.pubsub.spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
     threads.core().spawn(scrub(handle.clone(), options.scrub_interval));

@@ -1,6 +1,6 @@
-//! Clocks: the system's, and one for tests that follows the runtime's paused time.
+//! Clocks: the system's, one that can skip time, and one that follows the runtime's paused time.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use rustix::time::ClockId;
@@ -40,6 +40,40 @@ fn elapsed(clock: ClockId) -> Duration {
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
     let nanoseconds = u32::try_from(time.tv_nsec).unwrap_or_default();
     Duration::new(seconds, nanoseconds)
+}
+
+/// The clock of a node in test mode: real time, plus the time that the test has skipped.
+#[derive(Debug)]
+pub(crate) struct SkippingClock {
+    /// Wall time minus monotonic time. It is fixed, so that a change of the system's clock affects no test.
+    origin_ms: u64,
+    skipped_ms: AtomicU64,
+}
+
+impl SkippingClock {
+    pub(crate) fn start() -> Self {
+        let origin_ms = SystemClock.wall_ms().saturating_sub(millis(SystemClock.now()));
+        Self { origin_ms, skipped_ms: AtomicU64::new(0) }
+    }
+
+    /// Moves monotonic time and wall time by whole milliseconds.
+    pub(crate) fn skip(&self, time: Duration) {
+        self.skipped_ms.fetch_add(millis(time), Ordering::Relaxed);
+    }
+
+    pub(crate) fn skipped(&self) -> Duration {
+        Duration::from_millis(self.skipped_ms.load(Ordering::Relaxed))
+    }
+}
+
+impl Clock for SkippingClock {
+    fn now(&self) -> Duration {
+        SystemClock.now() + self.skipped()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        self.origin_ms + millis(self.now())
+    }
 }
 
 /// A test clock. Monotonic time follows the runtime's clock, which a test may pause. Wall time

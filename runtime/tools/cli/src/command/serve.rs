@@ -1,5 +1,7 @@
 //! `tidings serve`: runs a node without services until SIGTERM or Ctrl-C.
 
+mod test_mode;
+
 use std::net::SocketAddr;
 use std::time::Instant;
 
@@ -19,6 +21,9 @@ use tidings_config::origin::Origin;
 pub(crate) struct Args {
     #[command(flatten)]
     flags: NodeFlags,
+    /// Run a temporary node whose time a test can advance; print its URL, and end when standard input closes
+    #[arg(long, conflicts_with_all = ["node", "data", "address"])]
+    test: bool,
 }
 
 #[derive(Serialize)]
@@ -31,6 +36,10 @@ struct Ready {
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let loaded = load(context.node_options(&args.flags).never_instance())?;
+    if args.test {
+        process::start_logging(&loaded, "warn")?;
+        return process::run(test_mode::run(context, args.flags.port));
+    }
     process::start_logging(&loaded, "info")?;
     process::run(async {
         let config = with_port_for_instances(loaded);

@@ -1,0 +1,48 @@
+//! Tells for how long a leader has nothing to do, so that a test can skip that time.
+
+use std::time::Duration;
+
+use tidings_replica::StepTime;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+
+use crate::dispatcher::Clocks;
+use crate::process::Process;
+use crate::process::leader::Leader;
+
+/// The next work of a process, unless a request brings other work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextWork {
+    /// Zero if the work is due or under way.
+    pub after: Duration,
+    /// `None` for work of the log, such as a write or a scheduled event.
+    pub group: Option<GroupId>,
+}
+
+impl<R> Process<R> {
+    /// The next timer, retry, scheduled event or other work. Heartbeats and periodic checks do not count.
+    pub fn next_work(&self, now: StepTime) -> Option<NextWork> {
+        let replica = self.replica()?;
+        let status = replica.status();
+        let is_busy = self.leader() != Leader::This
+            || status.applied < status.last_index
+            || !self.work.is_empty()
+            || 0 < self.n_reads
+            || self.producer.wake_at().or(self.sender.send_at()).is_some()
+            || !self.releaser.is_idle();
+        let scheduled_ms = self.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
+        let of_log = if is_busy { Some(0) } else { scheduled_ms };
+
+        let cluster_ms = replica.cluster_ms(now);
+        let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
+        let of_groups = self.dispatcher.idle_ms(clocks).map(|(group, ms)| (Some(group), ms));
+        let (group, ms) = of_groups.chain(of_log.map(|ms| (None, ms))).min_by_key(|&(_, ms)| ms)?;
+        Some(NextWork { after: Duration::from_millis(ms), group })
+    }
+
+    /// The events of a group that its running members have got and not reported, if this process leads.
+    pub fn running_events(&self, group: GroupId) -> Vec<(TopicId, Offset)> {
+        self.dispatcher.running_events(group)
+    }
+}

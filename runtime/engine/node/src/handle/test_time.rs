@@ -1,0 +1,105 @@
+//! Advances the time of a node in test mode.
+//!
+//! The clock jumps only while the node is idle, and only as far as its next work. So everything happens in the
+//! same order as in real time, and no timeout of running work ends early.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings_core::{Input, NextWork, Process};
+use tidings_replica::StepTime;
+use tidings_types::id::GroupId;
+use tidings_types::seam::Clock;
+use tokio::time::{Instant, sleep};
+
+use crate::error::CallError;
+use crate::handle::NodeHandle;
+use crate::time::clock::SkippingClock;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// A hundred years, which keeps all times in the range that the API can show.
+const SKIPPED_MAX: Duration = Duration::from_secs(36_525 * 24 * 3_600);
+/// The running events that an error names.
+const NAMED_EVENTS_MAX: usize = 5;
+
+/// Why the time has not advanced as far as requested.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum AdvanceError {
+    #[error("only a node of `tidings serve --test` can advance its time")]
+    NoTestMode,
+    #[error("a node can advance by 100 years in all, of which {} ms are left", left.as_millis())]
+    TooFar { left: Duration },
+    #[error(
+        "the node is still busy after {waited:?} of real time, in which its clock has advanced by {} ms: {work}",
+        advanced.as_millis()
+    )]
+    Busy { waited: Duration, advanced: Duration, work: String },
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+impl NodeHandle {
+    /// Skips this much time, with a stop for each timer, retry and scheduled event. Returns once the node is idle.
+    ///
+    /// # Errors
+    /// [`AdvanceError::Busy`] if that takes more than `timeout` of real time.
+    pub async fn advance_time(&self, by: Duration, timeout: Duration) -> Result<(), AdvanceError> {
+        let clock = self.shared.test_clock.get().ok_or(AdvanceError::NoTestMode)?;
+        let allowed = SKIPPED_MAX.saturating_sub(clock.skipped());
+        if allowed < by {
+            return Err(AdvanceError::TooFar { left: allowed });
+        }
+        let (began, mut left, mut last_group) = (Instant::now(), by, None);
+        loop {
+            // The actor's own timer knows nothing of a jump.
+            self.commands.tell(Input::Wake);
+            let clock = Arc::clone(clock);
+            let next = self.commands.inspect(move |it| skip_idle_time(it, &clock, left)).await?;
+            if next.after.is_zero() {
+                sleep(POLL_INTERVAL).await;
+            } else if left.is_zero() {
+                return Ok(());
+            }
+            left = left.saturating_sub(next.after);
+            last_group = next.group.or(last_group);
+            if timeout <= began.elapsed() {
+                let work = self.describe_work(last_group).await?;
+                return Err(AdvanceError::Busy { waited: timeout, advanced: by - left, work });
+            }
+        }
+    }
+
+    async fn describe_work(&self, group: Option<GroupId>) -> Result<String, CallError> {
+        let Some(group) = group else { return Ok("events are still being published".to_owned()) };
+        let (running, backlog) = self
+            .commands
+            .inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
+            .await?;
+        let (name, n_events) =
+            (self.shared.groups.name_of(group), backlog.n_events + backlog.n_unread);
+        let named = running.iter().take(NAMED_EVENTS_MAX);
+        let named: Vec<_> = named
+            .map(|&(topic, offset)| format!("{}@{offset}", self.shared.topic_text(topic)))
+            .collect();
+        let cause = if let Some(breaker) = backlog.breakers.first() {
+            format!("retries {} without end: {}", breaker.event_type, breaker.last_error)
+        } else if !named.is_empty() {
+            format!("waits for the outcome of {}", named.join(", "))
+        } else if backlog.members.iter().all(|member| member.n_workers == 0) {
+            "waits for a member to ask for events".to_owned()
+        } else {
+            "gets one event or timer after another".to_owned()
+        };
+        Ok(format!("group {name} {cause} (unsettled events: {n_events})"))
+    }
+}
+
+/// Moves the clock towards the next work, and returns that work. It runs between two steps of the process, so no
+/// work can begin between the look and the jump.
+fn skip_idle_time<R>(process: &Process<R>, clock: &SkippingClock, limit: Duration) -> NextWork {
+    let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
+    let next = process.next_work(now).unwrap_or(NextWork { after: Duration::MAX, group: None });
+    clock.skip(next.after.min(limit));
+    next
+}

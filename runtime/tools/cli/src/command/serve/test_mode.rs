@@ -1,0 +1,50 @@
+//! `tidings serve --test`: runs a temporary node for one test, which can advance its time.
+
+use std::time::Duration;
+use std::{io, thread};
+
+use serde_json::json;
+use tidings::Node;
+use tidings::signals::ShutdownSignal;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::process;
+use tidings_config::config::Config;
+use tidings_node::lifecycle::node::{Extensible, Retention};
+use tokio::sync::oneshot;
+
+/// The data is deleted anyway, so no outcome is worth a long wait.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The node has the default settings, so that the settings of a real cluster cannot reach a test.
+pub(super) async fn run(context: &Context, port: Option<u16>) -> Result<(), CliError> {
+    let mut signal = ShutdownSignal::listen(DRAIN_TIMEOUT)?;
+    let folder = tempfile::Builder::new().prefix("tidings-test-").tempdir()?;
+    let mut config = Config::default();
+    config.node.data_dir = folder.path().to_owned();
+    config.node.drain_timeout = DRAIN_TIMEOUT;
+    config.http.port = port.unwrap_or(0);
+    let node = Node::with(config).extend(|options| {
+        options.can_skip_time = true;
+        // A test that has skipped a month still wants to read all its events.
+        options.retention = Retention::FOREVER;
+        Ok(())
+    });
+    let (running, _) = process::start(node).await?;
+    context.output.json_line(&json!({"url": running.url()}))?;
+    tokio::select! {
+        () = signal.wait() => {}
+        () = end_of_input() => {}
+    }
+    running.stop().await;
+    Ok(())
+}
+
+/// The standard input also ends if the test is killed. Tokio's own reader would keep the process from ending
+/// after a signal.
+async fn end_of_input() {
+    let (ended, has_ended) = oneshot::channel();
+    thread::spawn(move || ended.send(io::copy(&mut io::stdin(), &mut io::sink())));
+    // An input that cannot be read has ended, too.
+    let _ = has_ended.await;
+}
