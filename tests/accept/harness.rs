@@ -25,7 +25,7 @@ pub(crate) use node::{Node, RUNTIME, post_events};
 pub(crate) use ports::free_port;
 pub(crate) use process::{Folder, Process, signal};
 pub(crate) use programs::{
-    RELAXED, binary, demo, example, python, relaxed, test_node, through, tidings, tool,
+    RELAXED, binary, demo, example, python, relaxed, script, test_node, through, tidings, tool,
 };
 pub(crate) use sign_ups::{Outcome, Request, SignUps};
 pub(crate) use wait::{becomes, eventually, meanwhile, millis, secs, wait_until};

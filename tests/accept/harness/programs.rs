@@ -87,6 +87,16 @@ pub(crate) fn python(packages: &str) -> Command {
     python()
 }
 
+/// The command for a program of this repository in Python (`.py`) or TypeScript (`.ts`, `.mts`). It imports the
+/// library that `.ci/install-libraries` has built and installed, and its test kit starts the binary under test.
+#[track_caller]
+pub(crate) fn script(path: &str) -> Command {
+    let interpreter = if path.ends_with(".py") { "python3" } else { "node" };
+    let mut command = isolated(tool(interpreter, ".ci/install-tools").get_program());
+    command.arg(in_repository(path)).env("TIDINGS_BIN", binary()).env("PYTHONUNBUFFERED", "1");
+    command
+}
+
 /// Neither the variables of the machine nor the files of a demo in the checkout may influence a test.
 fn isolated(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
