@@ -10,6 +10,25 @@ pub struct OrderPlaced {
     pub cents: u64,
 }
 
+/// A customer wants to cancel an order.
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+#[event(topic = "orders", type = "order.cancel_requested.v1", key = order_id)]
+pub struct CancelRequested {
+    pub order_id: String,
+}
+
+impl Request for CancelRequested {
+    type Reply = Cancellation;
+}
+
+/// The reply to one [`CancelRequested`]. The state of the order cannot tell which request has cancelled it.
+#[derive(Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+#[serde(tag = "result", rename_all = "snake_case")]
+pub enum Cancellation {
+    Accepted,
+    Rejected { reason: String },
+}
+
 /// The payment provider has taken money for an order. Providers can report one payment several times.
 #[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "payments", type = "payment.captured.v1", key = order_id)]

@@ -5,6 +5,7 @@
 //! ```text
 //! curl -X PUT localhost:7270/orders/A-1 -H 'content-type: application/json' -d '{"cents":950}'
 //! curl -X PUT localhost:7270/orders/A-1/payments/P-1 -H 'content-type: application/json' -d '{"cents":950}'
+//! curl -X PUT localhost:7270/orders/A-1/cancellations/C-1
 //! curl localhost:7270/orders/A-1
 //! tidings state get orders A-1
 //! ```

@@ -1,4 +1,4 @@
-//! The REST routes. A write answers with the order as its event has left it.
+//! The REST routes. A write answers with the order as its event has left it, or with the reply of its handler.
 //!
 //! The client chooses the ids, so it can repeat a request whose answer it has not got.
 
@@ -8,7 +8,7 @@ use tidings::axum::routing::put;
 use tidings::axum::{Json, Router};
 use tidings::prelude::*;
 
-use crate::events::{OrderPlaced, PaymentCaptured};
+use crate::events::{CancelRequested, Cancellation, OrderPlaced, PaymentCaptured};
 use crate::saga::{Order, Orders};
 
 type Answer = Result<Json<Order>, (StatusCode, String)>;
@@ -18,11 +18,13 @@ struct Amount {
     cents: u64,
 }
 
-/// `PUT` and `GET /orders/{id}`, and `PUT /orders/{id}/payments/{id}` for the payment provider.
+/// `PUT` and `GET /orders/{id}` and `PUT /orders/{id}/cancellations/{id}` for customers, and
+/// `PUT /orders/{id}/payments/{id}` for the payment provider.
 pub fn routes(publisher: Publisher) -> Router {
     Router::new()
         .route("/orders/{order_id}", put(place).get(show))
         .route("/orders/{order_id}/payments/{payment_id}", put(pay))
+        .route("/orders/{order_id}/cancellations/{request_id}", put(cancel))
         .with_state(publisher)
 }
 
@@ -31,7 +33,7 @@ async fn place(
     Path(order_id): Path<String>,
     Json(Amount { cents }): Json<Amount>,
 ) -> Answer {
-    answer(publisher.ask::<Orders>(&OrderPlaced { order_id, cents }, 2.secs()).await)
+    answer(publisher.ask_state::<Orders>(&OrderPlaced { order_id, cents }, 2.secs()).await)
 }
 
 async fn pay(
@@ -40,8 +42,23 @@ async fn pay(
     Json(Amount { cents }): Json<Amount>,
 ) -> Answer {
     answer(
-        publisher.ask::<Orders>(&PaymentCaptured { order_id, payment_id, cents }, 2.secs()).await,
+        publisher
+            .ask_state::<Orders>(&PaymentCaptured { order_id, payment_id, cents }, 2.secs())
+            .await,
     )
+}
+
+/// Both requests of a double click have the same id, so they get the same reply.
+async fn cancel(
+    State(publisher): State<Publisher>,
+    Path((order_id, request_id)): Path<(String, String)>,
+) -> Result<Json<Cancellation>, (StatusCode, String)> {
+    let id = format!("{order_id}/cancellations/{request_id}");
+    match publisher.ask(Orders::GROUP, &CancelRequested { order_id }.with_id(id), 2.secs()).await {
+        Ok(reply) => Ok(Json(reply)),
+        Err(error @ AskError::Timeout { .. }) => Err((StatusCode::ACCEPTED, error.to_string())),
+        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
+    }
 }
 
 async fn show(State(publisher): State<Publisher>, Path(order_id): Path<String>) -> Answer {

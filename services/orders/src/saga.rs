@@ -3,7 +3,7 @@
 //! ```text
 //!   placed ──▶ Unpaid ──payment──▶ Paid ──parcel shipped──▶ Shipped
 //!                │                  │
-//!          ten minutes        parcel failed: refund
+//!   ten minutes or a request  parcel failed: refund
 //!                └──▶ Cancelled ◀───┘
 //! ```
 //!
@@ -15,7 +15,8 @@ use std::time::Duration;
 use tidings::prelude::*;
 
 use crate::events::{
-    OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
+    CancelRequested, Cancellation, OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed,
+    ParcelShipped, PaymentCaptured, RefundDue,
 };
 
 /// An order is cancelled if it is not paid within this time.
@@ -61,6 +62,7 @@ impl Service for Orders {
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.on(Self::placed)
             .on(Self::captured)
+            .on(Self::cancel_requested)
             .on(Self::timed_out)
             .on(Self::shipped)
             .on(Self::failed)
@@ -102,6 +104,27 @@ impl Orders {
             cx.expire_in(KEEP_FOR);
         }
         cx.emit(RefundDue { order_id, payment_id, cents });
+        Ok(())
+    }
+
+    async fn cancel_requested(
+        &mut self,
+        order: &mut Order,
+        event: CancelRequested,
+        cx: &mut Cx,
+    ) -> Handled {
+        let rejected = |reason: &str| Cancellation::Rejected { reason: reason.to_owned() };
+        let reply = match order.status {
+            Status::Unpaid => {
+                cx.cancel_timer(UNPAID);
+                order.cancel(event.order_id, "the customer has asked for it".to_owned(), cx);
+                Cancellation::Accepted
+            }
+            Status::NotPlaced => rejected("there is no such order"),
+            Status::Paid { .. } | Status::Shipped => rejected("the order is paid"),
+            Status::Cancelled { .. } => rejected("the order was cancelled before"),
+        };
+        cx.reply(reply);
         Ok(())
     }
 

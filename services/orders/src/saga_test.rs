@@ -5,7 +5,8 @@ use tidings::testkit::TestNode;
 use tokio::time::sleep;
 
 use crate::events::{
-    OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
+    CancelRequested, Cancellation, OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed,
+    ParcelShipped, PaymentCaptured, RefundDue,
 };
 use crate::{Order, Orders, PAY_WITHIN, Status};
 
@@ -39,7 +40,7 @@ async fn payment_after_the_timeout_is_refunded() {
     sleep(PAY_WITHIN + 1.secs()).await;
     assert_eq!(status(node.state::<Orders>(ID).await), cancelled("not paid in time"));
 
-    node.ask::<Orders>(payment("P-1")).await;
+    node.ask_state::<Orders>(payment("P-1")).await;
     assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
     assert_eq!(node.published::<OrderPaid>().await, []);
 }
@@ -51,7 +52,7 @@ async fn failed_parcel_is_compensated_by_a_refund() {
     node.publish(payment("P-1")).await;
     let failed = ParcelFailed { order_id: ID.to_owned(), reason: "out of stock".to_owned() };
 
-    assert_eq!(status(node.ask::<Orders>(failed).await), cancelled("out of stock"));
+    assert_eq!(status(node.ask_state::<Orders>(failed).await), cancelled("out of stock"));
     assert_eq!(node.published::<RefundDue>().await, [refund("P-1")]);
 }
 
@@ -62,10 +63,22 @@ async fn repeated_report_changes_nothing_and_second_payment_is_refunded() {
     for payment_id in ["P-1", "P-1", "P-2", "P-2"] {
         node.publish(payment(payment_id)).await;
     }
-    let order = node.ask::<Orders>(placed()).await;
+    let order = node.ask_state::<Orders>(placed()).await;
 
     assert_eq!(status(order), Status::Paid { payment_id: "P-1".to_owned() });
     assert_eq!(node.published::<RefundDue>().await, [refund("P-2")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn double_click_is_accepted_twice_and_another_request_is_rejected() {
+    let node = TestNode::start(|| Orders).await;
+    node.publish(placed()).await;
+    let cancel = |id| node.ask("orders", CancelRequested { order_id: ID.to_owned() }.with_id(id));
+
+    let replies = tokio::join!(cancel("C-1"), cancel("C-1"));
+    assert_eq!(replies, (Cancellation::Accepted, Cancellation::Accepted));
+    assert!(matches!(cancel("C-2").await, Cancellation::Rejected { .. }));
+    assert_eq!(node.published::<OrderCancelled>().await.len(), 1);
 }
 
 mod slow {
@@ -75,7 +88,7 @@ mod slow {
     #[ignore = "slow"]
     async fn timeout_comes_once_although_the_leader_crashes() {
         let mut cluster = TestNode::builder().service(|| Orders).start_cluster(3).await;
-        cluster.ask::<Orders>(placed()).await;
+        cluster.ask_state::<Orders>(placed()).await;
         let leader = cluster.leader().await;
         cluster.crash(leader).await;
         sleep(PAY_WITHIN + 1.secs()).await;
@@ -89,11 +102,11 @@ mod slow {
     #[ignore = "slow"]
     async fn paid_order_is_shipped_and_never_times_out() {
         let node = TestNode::start(|| Orders).await;
-        assert_eq!(status(node.ask::<Orders>(placed()).await), Status::Unpaid);
+        assert_eq!(status(node.ask_state::<Orders>(placed()).await), Status::Unpaid);
         sleep(PAY_WITHIN - 1.secs()).await;
         node.publish(payment("P-1")).await;
         sleep(PAY_WITHIN).await;
-        let order = node.ask::<Orders>(ParcelShipped { order_id: ID.to_owned() }).await;
+        let order = node.ask_state::<Orders>(ParcelShipped { order_id: ID.to_owned() }).await;
 
         assert_eq!(status(order), Status::Shipped);
         assert_eq!(node.published::<OrderPaid>().await.len(), 1);

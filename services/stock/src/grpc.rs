@@ -42,7 +42,7 @@ impl stock_server::Stock for Api {
             return Err(Status::invalid_argument("a delivery needs an item and a count"));
         }
         let event = ItemRestocked { item, count }.with_id(delivery_id);
-        answer(self.0.ask::<Stock>(&event, 5.secs()).await)
+        answer(self.0.ask_state::<Stock>(&event, 5.secs()).await)
     }
 
     async fn get_level(&self, request: Request<GetLevelRequest>) -> Answer {

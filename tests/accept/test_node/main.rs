@@ -353,7 +353,7 @@ async fn visit(
     extract::State(publisher): extract::State<Publisher>,
     extract::Path(user): extract::Path<u64>,
 ) -> Result<String, (StatusCode, String)> {
-    match publisher.ask::<Profiles>(&ProfileVisited { user }, 8.secs()).await {
+    match publisher.ask_state::<Profiles>(&ProfileVisited { user }, 8.secs()).await {
         Ok(profile) => Ok(profile.unwrap_or_default().n_visits.to_string()),
         Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string())),
     }

@@ -58,6 +58,34 @@ pub struct EventBody<'a> {
     pub partition: IgnoredAny,
 }
 
+/// Makes the publish of one event a request, which waits for the reply of a handler.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PublishQuery {
+    /// The group whose handler replies. It must read the topic.
+    pub reply_from: Option<String>,
+    /// How long to wait once the event is stored: at most 30,000 ms, and 5,000 ms by default.
+    pub wait_ms: Option<u64>,
+}
+
+/// How the wait for a reply has ended. The event is stored in every case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum RequestOutcome {
+    /// The handler has succeeded, and `reply` has its reply.
+    Replied,
+    /// The group has settled the event without a reply.
+    NoReply,
+    /// The group has given the event up, and `error` says why.
+    DeadLetter,
+    /// The event is not settled yet. Repeat the request with the same id to wait again.
+    Pending,
+    /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
+    Unavailable,
+}
+
 /// One event has `id`, and `offset` or `deliver_at`. Several events have `count`, and `first_offset` unless they
 /// are scheduled.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -80,6 +108,16 @@ pub struct PublishedInfo {
     /// The types that no group handles. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Absent unless the request has `reply_from`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<RequestOutcome>,
+    /// Any JSON value, also `null`. Absent unless the outcome is `replied`.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
+    pub reply: Option<Box<RawValue>>,
+    /// The reason for the outcomes `dead_letter` and `unavailable`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// A published event has either an offset or a time.

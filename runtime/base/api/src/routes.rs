@@ -20,8 +20,10 @@ routes! {
     "events" {
         /// Publish an event. The route also takes one event per line as `application/x-ndjson`, and CloudEvents 1.0 as
         /// `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with the header
-        /// `ce-specversion` is a CloudEvent in binary mode, with any content type.
-        Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher, body EventBody<'_> => 201, json PublishedInfo;
+        /// `ce-specversion` is a CloudEvent in binary mode, with any content type. With `reply_from`, the status is 200
+        /// with the answer of that group, or 202 if the event is stored and has no answer yet.
+        Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher,
+            query PublishQuery, body EventBody<'_> => 200 | 201 | 202, json PublishedInfo;
         /// Read a page of events, or search from the newest event back. The header `accept` can ask for
         /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
         ReadEvents(topic) = GET "/v1/topics/{topic}/events" for Operator, query PageQuery => 200, json EventPage;

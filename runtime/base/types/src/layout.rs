@@ -18,6 +18,8 @@ pub mod headers;
 
 pub mod records;
 
+pub mod reply;
+
 pub mod dead_letter;
 
 pub mod acks;

@@ -282,6 +282,14 @@ const _: () = assert!(
 );
 /// Bytes of the events that one handler call emits.
 pub const TRANSACTION_BYTES_MAX: usize = MIB;
+/// Largest reply of a handler, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
+pub const REPLY_BYTES_MAX: usize = 64 * KIB;
+/// Bytes of all requests and answers that the cluster remembers. With more, the largest caller loses its oldest ones.
+pub const ALL_REQUESTS_BYTES_MAX: usize = 48 * MIB;
+/// How long an answer is kept. It outlasts the id of its request, so that the last repeat still finds it.
+pub const ANSWER_KEPT_FOR: Duration = DUPLICATE_WINDOW.saturating_add(Duration::from_secs(60));
+/// Calls of instances that wait at the leader for a handler. Further calls are repeated.
+pub const INSTANCE_WAITS_MAX: usize = 16_384;
 /// Largest state of one key, as JSON. It also counts towards [`TRANSACTION_BYTES_MAX`].
 pub const STATE_BYTES_MAX: usize = 256 * KIB;
 /// Timers of one key, including its expiry.

@@ -36,6 +36,10 @@ pub enum Share {
     StateReads,
     /// The events per second that it publishes in the whole cluster. An operator sets this limit.
     PublishRate,
+    /// Its HTTP requests that wait for a reply at one node.
+    WaitingRequests,
+    /// The calls of its instances that wait at the leader for a handler.
+    WaitingCalls,
 }
 
 /// The use of a resource, in the unit of that resource.
@@ -82,6 +86,8 @@ impl Share {
             | Self::RequestBytes
             | Self::CheckSeconds
             | Self::StateReads
+            | Self::WaitingRequests
+            | Self::WaitingCalls
             | Self::PublishRate => RetryClass::SameRequest,
         }
     }
@@ -112,6 +118,8 @@ impl fmt::Display for Share {
             Self::CheckSeconds => "seconds for checking a request",
             Self::StateReads => "concurrent reads of state",
             Self::PublishRate => "published events per second",
+            Self::WaitingRequests => "requests that wait for a reply",
+            Self::WaitingCalls => "calls that wait for a handler",
         })
     }
 }

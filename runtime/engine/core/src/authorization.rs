@@ -21,6 +21,7 @@ use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, Records};
+use tidings_types::layout::reply;
 use tidings_types::limits::{
     CREDENTIAL_INSTANCES_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
 };
@@ -225,7 +226,9 @@ impl<'a> Principal<'a> {
         let is_valid = event.as_new().check().is_ok()
             // With another hash, the event would overtake the earlier events of its key.
             && event.key_hash == key_hash(event.key(), event.id())
-            && event.origin().is_none();
+            && event.origin().is_none()
+            // In the name of another caller, it could fill the share of that caller, or plant an answer.
+            && event.reply_address().is_none_or(|it| it.caller == Some(self.credential.as_str()));
         let headers = headers::parse(event.headers()).ok().filter(|_| is_valid);
         match headers::emitter(&headers.ok_or(Refused::Malformed)?) {
             Some(group) if self.state.is_foreign_group(&group, self.permissions) => {
@@ -306,9 +309,14 @@ impl<'a> Principal<'a> {
             return Err(Refused::Malformed);
         }
         sections.iter().try_for_each(|section| {
+            let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+            // A reply needs no permission. The log takes it only from the group that was asked.
+            if records.is_reply() {
+                return reply::parse(&records).map(drop).ok_or(Refused::Malformed);
+            }
             self.check_section(section)?;
             // The next attempt creates a removed topic again.
-            let topic = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?.topic;
+            let topic = records.topic;
             self.state.topic_name(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
         })
     }

@@ -21,6 +21,7 @@ pub mod reader;
 pub mod reports;
 mod schemas;
 pub mod test_time;
+pub mod waits;
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ use tokio::time::{sleep, timeout};
 use crate::error::{CallError, CommandError};
 use crate::handle::control::Control;
 use crate::handle::keyed_state::{KeyReading, ReadStateError, unavailable};
-use crate::handle::progress::{Progress, is_settled};
+use crate::handle::progress::Progress;
 use crate::handle::publish::RawPublisher;
 use crate::handle::reader::EventReader;
 use crate::handle::reports::Reports;
@@ -56,7 +57,6 @@ use crate::messages::command_client::CommandClient;
 use crate::messages::instance_question::{KeyQuery, Question};
 use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::messages::to_pubsub::ToPubSub;
-use crate::shared::service_registry::ServiceState;
 use crate::shared::topic_store::TopicStore;
 use crate::shared::{RequestHandler, Shared};
 
@@ -249,31 +249,6 @@ impl NodeHandle {
             StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode()
         };
         self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
-    }
-
-    /// Whether the group of a service has settled an event, as far as this node knows. For a broadcast
-    /// service, that is the group of this node. `None` if the group does not read the topic.
-    ///
-    /// # Errors
-    /// If the node has stopped or does not answer, or if an instance reaches no leader.
-    pub async fn is_settled(
-        &self,
-        service: GroupName,
-        (topic, offset): (TopicName, Offset),
-    ) -> Result<Option<bool>, CommandError> {
-        let own = service.owned_by(self.shared.owner).ok();
-        // A service that replays its topics still has the acks of its previous start.
-        let is_starting = self.shared.registry.read(|services| {
-            let status = own.as_ref().and_then(|own| services.get(own));
-            status.is_some_and(|status| status.state == ServiceState::Starting)
-        });
-        let groups: Vec<_> = own.into_iter().chain([service]).collect();
-        let is_settled = if self.shared.is_instance() {
-            self.ask(&Question::IsSettled { groups, topic, offset }).await?
-        } else {
-            self.read_state(move |state| is_settled(state, &groups, (&topic, offset))).await?
-        };
-        Ok(is_settled.map(|is_settled| is_settled && !is_starting))
     }
 
     /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything

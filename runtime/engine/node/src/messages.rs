@@ -11,4 +11,5 @@ pub(crate) mod report_sender;
 pub(crate) mod service_summary;
 pub(crate) mod to_pubsub;
 pub(crate) mod uplink;
+pub(crate) mod waiters;
 pub(crate) mod worker_inbox;

@@ -7,6 +7,7 @@ pub(crate) mod credentials;
 pub(crate) mod decode_failures;
 pub(crate) mod group_table;
 pub(crate) mod keyed_semaphore;
+pub(crate) mod known_readers;
 pub(crate) mod member_lease;
 pub(crate) mod running_file;
 pub(crate) mod schema_table;
@@ -52,6 +53,7 @@ use crate::shared::bridge_status::BridgeStatus;
 use crate::shared::credentials::CredentialTable;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
+use crate::shared::known_readers::KnownReaders;
 use crate::shared::member_lease::MemberLease;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
@@ -92,6 +94,7 @@ pub(crate) struct Shared {
     pub(crate) topics: TopicTable,
     pub(crate) schemas: SchemaTable,
     pub(crate) groups: GroupTable,
+    pub(crate) known_readers: KnownReaders,
     pub(crate) backlogs: Backlogs,
     pub(crate) registry: Arc<ServiceRegistry>,
     /// The status of each bridge of this process.

@@ -14,14 +14,12 @@ use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::store::{KeyRange, Table, successor};
-use tokio::time::sleep;
 
 use crate::admin::{Admin, unreadable};
 use crate::error::{FindError, StateError};
 
 /// How long a read waits until the group has settled an event.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A page ends with the row that passes this size.
 const PAGE_BYTES: usize = 1 << 20;
 /// Timers that one page searches for a prefix.
@@ -157,26 +155,19 @@ impl Admin {
         group: &GroupView,
         (topic, offset): (TopicName, Offset),
     ) -> Result<(), StateError> {
-        let (deadline, id) = (self.node.now() + SETTLE_TIMEOUT, group.id);
-        let (group, event) = (group.name.to_string(), format!("{topic}@{}", offset.get()));
-        loop {
-            let topic = topic.clone();
-            let query = move |state: &StateMachine| {
-                state.topic_id(&topic).map(|topic| state.event_state(id, topic, offset))
-            };
-            match self.node.read_state(query).await.map_err(FindError::from)? {
-                Some(EventState::Settled) => return Ok(()),
-                None | Some(EventState::Unknown) => {
-                    let what = format!("event {event} in the topics of group {group}");
-                    return Err(FindError::NotFound { what }.into());
-                }
-                Some(_) if deadline <= self.node.now() => {
-                    let waited_max = SETTLE_TIMEOUT;
-                    return Err(StateError::NotSettled { group, event, waited_max });
-                }
-                Some(_) => sleep(POLL_INTERVAL).await,
-            }
+        let (id, name, read) = (group.id, &group.name, topic.clone());
+        let event = format!("{topic}@{}", offset.get());
+        let exists = self.node.read_state(move |state: &StateMachine| {
+            let topic = state.topic_id(&read);
+            topic.is_some_and(|topic| state.event_state(id, topic, offset) != EventState::Unknown)
+        });
+        if !exists.await.map_err(FindError::from)? {
+            let what = format!("event {event} in the topics of group {name}");
+            return Err(FindError::NotFound { what }.into());
         }
+        let waited_max = SETTLE_TIMEOUT;
+        let settled = self.node.wait_until_settled(name, (topic, offset), waited_max).await;
+        settled.map_err(|_| StateError::NotSettled { group: name.to_string(), event, waited_max })
     }
 
     async fn state_row(&self, group: GroupId, key: Bytes) -> Result<Option<Row>, ReadError> {

@@ -170,16 +170,22 @@ impl Admin {
     async fn duplicate_window_problems(&self) -> Result<Vec<ProblemInfo>, CallError> {
         let (now_ms, wall_ms) = (self.node.cluster_ms(), self.node.wall_ms());
         let query = move |state: &StateMachine| {
-            (state.shortened_duplicate_windows(now_ms), state.topics_with_forgotten_ids(wall_ms))
+            let replies = state.shortened_reply_windows(now_ms).into_iter().min_by_key(|it| it.1);
+            (
+                state.shortened_duplicate_windows(now_ms),
+                state.topics_with_forgotten_ids(wall_ms),
+                replies,
+            )
         };
-        let (windows, forgetful) = self.node.read_state(query).await?;
+        let (windows, forgetful, replies) = self.node.read_state(query).await?;
         let name = |topic| self.reader.topic_text(topic);
         let shortest = windows.iter().min_by_key(|(_, window)| window);
         let shortest =
             shortest.map(|it| duplicates::shortened_window(&name(it.0), it.1, windows.len()));
         let forgotten =
             forgetful.first().map(|&it| duplicates::forgotten_ids(&name(it), forgetful.len()));
-        Ok(shortest.into_iter().chain(forgotten).collect())
+        let replies = replies.map(|it| duplicates::shortened_reply_window(it.0.as_str(), it.1));
+        Ok(shortest.into_iter().chain(forgotten).chain(replies).collect())
     }
 
     /// The problems with the events that a group emits.

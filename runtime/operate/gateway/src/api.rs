@@ -37,6 +37,7 @@ pub(crate) mod groups;
 pub(crate) mod leases;
 pub(crate) mod probes;
 pub(crate) mod publish;
+mod replies;
 pub(crate) mod reports;
 pub(crate) mod scheduled;
 pub(crate) mod schemas;

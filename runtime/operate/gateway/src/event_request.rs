@@ -16,7 +16,7 @@ use tidings_cloudevents::{BadCloudEvent, Binding, CloudEvent, Fields};
 use tidings_config::quantity::{TIME_MS_MAX, parse_time_ms};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
-use tidings_types::layout::headers;
+use tidings_types::layout::headers::{self, ReplyAddress};
 use tidings_types::name::GroupName;
 
 use crate::error_codes;
@@ -65,6 +65,12 @@ impl EventRequest<'_> {
     /// The group that has emitted the event, according to its headers.
     pub(crate) fn emitter(&self) -> Option<GroupName> {
         headers::emitter(&headers::parse(&self.headers).ok()?)
+    }
+
+    /// Makes the event a request. A new id counts as chosen, because the caller may repeat the request with it.
+    pub(crate) fn ask(&mut self, address: ReplyAddress<'_>, new_id: impl FnOnce() -> String) {
+        self.headers = address.before(&self.headers);
+        self.id.get_or_insert_with(|| Text(new_id().into()));
     }
 
     pub(crate) fn kind(&self) -> &str {

@@ -35,6 +35,13 @@ const _: () = assert!(
     "a body that is allowed must find room, and bodies take no more than the events behind them"
 );
 
+/// How long a request may wait for its reply.
+pub const REPLY_WAIT_MS_MAX: u64 = 30_000;
+/// The default of that wait.
+pub const REPLY_WAIT_MS_DEFAULT: u64 = 5_000;
+/// Requests of credentials that wait for a reply. They leave connections for the leases that produce the replies.
+pub const WAITING_REQUESTS_MAX: usize = CONNECTIONS_MAX / 4 * 3;
+
 /// Events on one page by default.
 pub const PAGE_EVENTS_DEFAULT: usize = 100;
 /// Most events on one page.

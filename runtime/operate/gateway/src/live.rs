@@ -10,7 +10,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
 use tidings_admin::Admin;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 
 use crate::limits::LIVE_VIEWERS_MAX;
@@ -29,6 +29,7 @@ struct Shared {
     /// The newest tick, as a server-sent event.
     tick: watch::Sender<Bytes>,
     phase: Mutex<Phase>,
+    closed: Notify,
     free: Arc<Semaphore>,
 }
 
@@ -47,7 +48,7 @@ impl Live {
         let (tick, _) = watch::channel(Bytes::new());
         let free = Arc::new(Semaphore::new(LIVE_VIEWERS_MAX));
         let phase = Mutex::new(Phase::Idle);
-        Self { shared: Arc::new(Shared { admin, tick, phase, free }) }
+        Self { shared: Arc::new(Shared { admin, tick, phase, closed: Notify::new(), free }) }
     }
 
     /// The body of a response that ends with the client or the node. `None` if there are too many
@@ -77,6 +78,15 @@ impl Live {
         let mut phase = self.shared.phase();
         *phase = Phase::Closed;
         self.shared.tick.send_replace(Bytes::new());
+        self.shared.closed.notify_waiters();
+    }
+
+    /// Resolves after [`Live::close`], for other responses that must not delay the shutdown.
+    pub(crate) async fn closed(&self) {
+        let closed = self.shared.closed.notified();
+        if *self.shared.phase() != Phase::Closed {
+            closed.await;
+        }
     }
 }
 

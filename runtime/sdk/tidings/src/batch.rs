@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::vec::IntoIter;
 
+use serde::Serialize;
 use tidings_types::seam::millis;
 
 use crate::context::ServiceContext;
@@ -171,6 +172,17 @@ impl BatchCx {
         let at_ms = context.publisher().wall_ms().saturating_add(millis(delay));
         let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
         emitted.push(&event, Some(at_ms), metadata, &context);
+    }
+
+    /// Answers the caller of the event `idx` if, and only if, that event succeeds. See
+    /// [`Cx::reply`](crate::cx::Cx::reply).
+    ///
+    /// # Panics
+    /// If the batch has no event with this index.
+    pub fn reply(&mut self, idx: usize, reply: impl Serialize) {
+        let context = Arc::clone(&self.context);
+        let ItemOutcome { metadata, emitted, .. } = self.item_outcome(idx);
+        emitted.reply(&reply, metadata, context.group());
     }
 
     /// Publishes events at once, whatever the result of the handler.

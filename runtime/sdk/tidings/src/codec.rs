@@ -91,6 +91,13 @@ impl Json {
     }
 }
 
+/// As [`Json::encode`], for a value that only another type decodes.
+pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
+    let mut json = Vec::new();
+    write(value, &mut json)?;
+    Ok(json)
+}
+
 fn write(value: &impl Serialize, target: impl io::Write) -> Result<NullsInSome, EncodeError> {
     let nulls = NullsInSome::default();
     serde_json::to_writer(target, &Checked::new(value, &nulls)).map_err(EncodeError::new)?;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use serde::Serialize;
 use tidings_node::service::row_edits::{RowEdit, RowEdits};
 use tidings_types::seam::millis;
 
@@ -93,6 +94,17 @@ impl Cx {
     /// ```
     pub fn emit_in<E: Event>(&mut self, delay: Duration, event: E) {
         self.emitted.push(&event, Some(self.due_ms(delay)), &self.metadata, &self.context);
+    }
+
+    /// Answers the caller of [`Publisher::ask`] if, and only if, this handler call succeeds. The reply is
+    /// committed together with the ack. A second call replaces the first reply.
+    ///
+    /// To refuse a request, reply with a value that says so, such as an `Err`, and return `Ok(())`. The call does
+    /// nothing if nobody has asked this group, or in a reaction to a dead letter.
+    ///
+    /// The handled event becomes a dead letter if the reply cannot be encoded as JSON, or exceeds 64 KiB.
+    pub fn reply(&mut self, reply: impl Serialize) {
+        self.emitted.reply(&reply, &self.metadata, self.context.group());
     }
 
     /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.

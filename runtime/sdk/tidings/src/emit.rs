@@ -1,13 +1,16 @@
-//! Events emitted by a handler, which are committed together with the ack or not at all.
+//! The emitted events and the reply of a handler, which are committed together with the ack or not at all.
 
 use bytes::Bytes;
+use serde::Serialize;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::TopicName;
 
+use crate::codec::to_json;
 use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
 use crate::failure::Failure;
@@ -21,6 +24,8 @@ use tidings_node::telemetry::spans::PublishSpans;
 pub(crate) struct Emitted {
     /// One section per topic, and another one for its scheduled events.
     sections: Vec<EmittedSection>,
+    /// The section of the reply.
+    reply: Option<Bytes>,
     /// The first event that could not be emitted. It fails the handler call, because emitted events
     /// are committed all or none.
     problem: Option<String>,
@@ -73,6 +78,27 @@ impl Emitted {
         }
     }
 
+    /// Sets the reply to `request`, if its publisher has asked this group.
+    pub(crate) fn reply(&mut self, value: &impl Serialize, request: &Metadata, group: &str) {
+        if self.is_for_dead_letter || !reply::is_wanted(&request.delivery.event, group) {
+            return;
+        }
+        if let Err(reason) = self.try_reply(value, request) {
+            self.problem.get_or_insert_with(|| format!("replying: {reason}"));
+        }
+    }
+
+    fn try_reply(
+        &mut self,
+        value: &impl Serialize,
+        Metadata { delivery, .. }: &Metadata,
+    ) -> Result<(), String> {
+        let json = to_json(value).map_err(|error| error.to_string())?;
+        let section = reply::section(&delivery.event, (delivery.topic, delivery.offset), &json);
+        self.reply = Some(section.map_err(|error| error.to_string())?);
+        self.check_size(0)
+    }
+
     fn try_push<E: Event>(
         &mut self,
         event: &E,
@@ -84,19 +110,21 @@ impl Emitted {
         new.check().map_err(|error| error.to_string())?;
         let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
         let new = spans.traced_one(&new);
-        let n_bytes = self.n_bytes() + new.encoded_bytes();
-        if n_bytes > TRANSACTION_BYTES_MAX {
-            return Err(format!(
-                "{n_bytes} bytes in one transaction exceed {TRANSACTION_BYTES_MAX} bytes"
-            ));
-        }
+        self.check_size(new.encoded_bytes())?;
         Self::builder::<E>(&mut self.sections, is_scheduled)?.push_with(&new, id.duplicate_check());
         encoded.put_back();
         Ok(())
     }
 
-    fn n_bytes(&self) -> usize {
-        self.sections.iter().map(|section| section.builder.n_bytes()).sum()
+    fn check_size(&self, n_added: usize) -> Result<(), String> {
+        let of_events: usize = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
+        let n_bytes = of_events + self.reply.as_ref().map_or(0, Bytes::len) + n_added;
+        if n_bytes > TRANSACTION_BYTES_MAX {
+            return Err(format!(
+                "{n_bytes} bytes in one transaction exceed {TRANSACTION_BYTES_MAX} bytes"
+            ));
+        }
+        Ok(())
     }
 
     fn builder<E: Event>(
@@ -159,6 +187,7 @@ impl Emitted {
             }
             sealed.push(section.builder.finish(topic, ProducerId::NONE, Sequence::new(0)));
         }
+        sealed.extend(self.reply);
         Ok(sealed)
     }
 }

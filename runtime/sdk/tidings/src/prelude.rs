@@ -17,7 +17,7 @@ pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
 pub use crate::plan::{Plan, Restart, Strategy};
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
-pub use crate::publish::{PublishError, Published, Publisher, RawEvent};
+pub use crate::publish::{AskError, PublishError, Published, Publisher, RawEvent, Request};
 pub use crate::query::StateError;
 pub use crate::retry::Retry;
 pub use crate::service::Service;

@@ -27,9 +27,11 @@ use tokio::time::{sleep, timeout};
 use crate::codec::EncodeError;
 use crate::event::{Event, EventId, EventType};
 
+mod ask;
 mod error;
 mod wait;
 
+pub use ask::{AskError, Request};
 pub use error::PublishError;
 pub use wait::{Position, WaitError};
 

@@ -14,7 +14,7 @@ use crate::state::{self, Stateful, UnreadableState};
 
 pub use tidings_node::handle::keyed_state::ReadStateError;
 
-/// Why [`Publisher::state`] or [`Publisher::ask`] has no state to return.
+/// Why [`Publisher::state`] or [`Publisher::ask_state`] has no state to return.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum StateError {
@@ -36,13 +36,13 @@ pub enum StateError {
         /// Why it does not fit.
         source: UnreadableState,
     },
-    /// `ask` could not publish its event. [`PublishError::retry`] tells whether it may have been stored.
+    /// `ask_state` could not publish its event. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// The event of `ask` is stored, and was not handled in time. It may still change the state.
+    /// The event of `ask_state` is stored, and was not handled in time. It may still change the state.
     #[error(transparent)]
     Wait(#[from] WaitError),
-    /// The event of `ask` has become a dead letter, and has not changed the state.
+    /// The event of `ask_state` has become a dead letter, and has not changed the state.
     #[error("{group} has given up {topic}@{offset}: {message}")]
     DeadLetter {
         /// The group of the service.
@@ -54,7 +54,7 @@ pub enum StateError {
         /// The last error of its handler.
         message: String,
     },
-    /// A handler has called `ask`. Nothing was published.
+    /// A handler has called `ask_state`. Nothing was published.
     #[error(
         "a handler cannot ask {group}: two services that wait for each other would stop; emit an event, and \
          handle the reply"
@@ -69,7 +69,7 @@ impl Publisher {
     /// The state of a key in a stateful service, or `None` if the key has none. It includes every change that
     /// was committed before the call, whichever node or instance is asked.
     ///
-    /// An event that is published is not handled yet. To read your own writes, use [`ask`](Self::ask), or first
+    /// An event that is published is not handled yet. To read your own writes, use [`ask_state`](Self::ask_state), or first
     /// [wait for](Self::wait_for) the event.
     ///
     /// # Errors
@@ -84,7 +84,7 @@ impl Publisher {
     }
 
     /// Publishes an event, waits until the service `S` has handled it, and returns the state of the event's key.
-    /// Later events of the key may have changed that state too.
+    /// Later events of the key may have changed that state too. For the result of this very event, use [`ask`](Self::ask).
     ///
     /// ```no_run
     /// # use tidings::prelude::*;
@@ -98,7 +98,7 @@ impl Publisher {
     /// # }
     /// # impl Stateful for Views { type State = u64; }
     /// # async fn example(publisher: Publisher, page: String) -> anyhow::Result<()> {
-    /// let n_views: Option<u64> = publisher.ask::<Views>(&PageViewed { page }, 2.secs()).await?;
+    /// let n_views: Option<u64> = publisher.ask_state::<Views>(&PageViewed { page }, 2.secs()).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -109,7 +109,7 @@ impl Publisher {
     /// - [`StateError::Wait`] if the event is not handled within `timeout` after it was stored. It stays stored.
     /// - [`StateError::DeadLetter`] if the service has given the event up.
     /// - The errors of [`state`](Self::state), after the event was handled.
-    pub async fn ask<S: Service + Stateful>(
+    pub async fn ask_state<S: Service + Stateful>(
         &self,
         event: &impl Event,
         timeout: Duration,

@@ -56,7 +56,7 @@ use crate::failure::Failure;
 ///
 /// let node = tidings::testkit::TestNode::start(|| Views).await;
 /// node.publish(PageViewed { page: "home".to_owned() }).await;
-/// assert_eq!(node.ask::<Views>(PageViewed { page: "home".to_owned() }).await, Some(2));
+/// assert_eq!(node.ask_state::<Views>(PageViewed { page: "home".to_owned() }).await, Some(2));
 /// # }
 /// ```
 ///
@@ -69,7 +69,7 @@ use crate::failure::Failure;
 ///   decode the JSON that it has written.
 /// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
-///   [`Publisher::ask`](crate::publish::Publisher::ask).
+///   [`Publisher::ask_state`](crate::publish::Publisher::ask_state).
 ///
 /// A group is stateful from its first start or never: to add state to an existing service, give it a new
 /// [`GROUP`](crate::service::Service::GROUP). A stateful service can neither take batches nor

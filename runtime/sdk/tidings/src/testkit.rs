@@ -36,7 +36,7 @@ use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
 use crate::plan::{Plan, Restart, task_spec};
-use crate::publish::{Published, Publisher};
+use crate::publish::{Published, Publisher, Request};
 use crate::service::{Service, node_task, spec};
 use crate::state::Stateful;
 
@@ -299,11 +299,20 @@ impl TestNode {
     ///
     /// # Panics
     /// If the service has no handler for the event, or the event becomes a dead letter or is not handled after an hour.
-    pub async fn ask<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
+    pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
         let (group, event_type) = (S::GROUP, type_of(&event));
         let has_handler = S::plan(Plan::new()).declaration().handles(event_type);
         assert!(has_handler, "{group} has no handler for {event_type}");
-        let asked = self.publisher.ask::<S>(&event, SETTLE_TIMEOUT).await;
+        let asked = self.publisher.ask_state::<S>(&event, SETTLE_TIMEOUT).await;
+        asked.unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Publishes a request, and waits in virtual time for the reply of `group`.
+    ///
+    /// # Panics
+    /// After any error of [`Publisher::ask`], with a timeout of an hour. To test an error, call that method.
+    pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
+        let asked = self.publisher.ask(group, &request, SETTLE_TIMEOUT).await;
         asked.unwrap_or_else(|error| panic!("{error}"))
     }
 

@@ -32,6 +32,7 @@ use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
+use tidings_types::layout::reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{LogIndex, Offset};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -39,6 +40,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{Run, runs};
+use crate::request_table::Answer;
 use crate::schedule::is_readable;
 use crate::state::StateMachine;
 
@@ -97,6 +99,7 @@ impl StateMachine {
                 effects.push(Effect::CommandApplied { section: number, reply });
             }
         }
+        self.close_requests(effects.get(n_before..).unwrap_or_default());
         // After all sections: a purge deletes the entry with the events of all its sections.
         if effects.iter().skip(n_before).any(|effect| *effect == Effect::Checkpoint) {
             self.purge_points.add(self.purge_point());
@@ -176,6 +179,10 @@ fn append_records(
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
         all.n_events += n_events;
         n_bytes += section.len();
+        if records.has_requests() {
+            let run = Records::parse(section.clone()).expect("it is part of a valid section");
+            state.open_requests(&run, offset_range.first);
+        }
         let index = state.applied;
         let accepted = Accepted { offset_range, index, at, n_skipped_bytes, records: section };
         effects.push(Effect::Accepted(accepted));
@@ -202,7 +209,7 @@ fn admit_ids(
 }
 
 /// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The
-/// handler has ended and gets no answer, so each duplicate is an effect.
+/// handler has ended and gets no answer, so each duplicate is an effect. A reply answers its request instead.
 fn emit_records(
     state: &mut StateMachine,
     at: u32,
@@ -210,6 +217,9 @@ fn emit_records(
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) {
+    if let Some((offset, json)) = reply::parse(records) {
+        return state.set_answer(group, (records.topic, offset), Answer::Replied(json));
+    }
     let duplicates = if records.is_scheduled() {
         scheduled::add_without_duplicates(state, (records, Some(group)), section, effects)
     } else {
@@ -233,6 +243,7 @@ fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Re
 fn check_records(records: &Records) -> Result<(), Refused> {
     let n_events_max = records.events_bytes() / EVENT_FIXED_BYTES;
     let can_be = 0 < records.n_events
+        && !records.is_reply()
         && records.n_events as usize <= n_events_max
         && (!records.is_scheduled() || is_readable(records))
         && (!records.has_duplicate_checks() || records.check().is_ok());
@@ -308,7 +319,7 @@ fn apply_transaction(
 
 /// Checks that the events which a handler has emitted can be stored.
 fn check_emitted(state: &StateMachine, emitted: &[Records]) -> Result<(), Refused> {
-    for records in emitted {
+    for records in emitted.iter().filter(|records| reply::parse(records).is_none()) {
         check_topic_records(state, records)?;
         state.schedule.check_room(records, true)?;
     }
@@ -374,6 +385,11 @@ fn apply_dead_letter(
     let room = has_room.then_some(()).ok_or(OutcomeRefused::DeadLettersFull);
     match room.and_then(|()| found.add_dead_letter(dead_letter, epoch, topics, quota)) {
         Ok(row) => {
+            state.set_answer(
+                group,
+                (topic, offset),
+                Answer::DeadLetter(row.message.as_str().into()),
+            );
             effects.extend([settled(group, topic, offset, true), dead_letters::put(group, &row)])
         }
         Err(why) if is_forced => return Err(Refused::Outcome(why)),
@@ -384,7 +400,7 @@ fn apply_dead_letter(
 
 /// Applies the command that dead-letters an event and publishes these sections, each with its start
 /// in the entry's data. Sections of topics that were removed meanwhile are dropped, and so are scheduled
-/// events beyond their quota.
+/// events beyond their quota, and a reply.
 ///
 /// # Errors
 /// As [`apply_dead_letter`].

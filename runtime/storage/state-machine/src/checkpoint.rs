@@ -9,10 +9,11 @@ use std::sync::Arc;
 use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::limits::{
-    ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX,
-    CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX, INSTANCES_MAX,
-    NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT, PRODUCERS_MAX,
-    PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
+    ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
+    CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX,
+    INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT,
+    PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -47,6 +48,7 @@ const _: () = assert!(
     REDRIVEN_BYTES_MAX
         + FAILED_MESSAGE_BYTES_MAX
         + ALL_SCHEMA_BYTES_MAX
+        + ALL_REQUESTS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + (DUPLICATE_WINDOW_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
         + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
@@ -103,6 +105,9 @@ impl StateMachine {
         }
         if !state.recent_ids.restore(state.schedule.last_sequence()) {
             return Err(unsound("recent ids"));
+        }
+        if !state.requests.restore() {
+            return Err(unsound("requests"));
         }
         let first_point = state.checkpoints().next();
         let starts_with_purge = state.purged == LogIndex::ZERO || first_point == Some(state.purged);

@@ -57,11 +57,7 @@ impl<V: Clone> ChunkedMap<V> {
 
     /// Removes the first entry in this range, which may be empty.
     pub(crate) fn pop_first_in(&mut self, offsets: Range<Offset>) -> Option<(Offset, V)> {
-        let chunks = self.chunks.range(chunk_of(offsets.start)..);
-        let (&first, _) = chunks.flat_map(|(_, chunk)| chunk.range(offsets.start..)).next()?;
-        if offsets.end <= first {
-            return None;
-        }
+        let (first, _) = self.range(offsets).next()?;
         Some((first, self.remove(first)?))
     }
 
@@ -70,6 +66,14 @@ impl<V: Clone> ChunkedMap<V> {
         let mut chunks = self.chunks.range(..=chunk_of(offset)).rev();
         let (&last, value) = chunks.find_map(|(_, chunk)| chunk.range(..=offset).next_back())?;
         Some((last, value))
+    }
+
+    /// The entries in this range, in ascending order.
+    pub(crate) fn range(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Offset, &V)> {
+        let Range { start, end } = offsets;
+        let chunks = self.chunks.range(chunk_of(start)..);
+        let entries = chunks.flat_map(move |(_, chunk)| chunk.range(start..));
+        entries.map(|(&offset, value)| (offset, value)).take_while(move |&(offset, _)| offset < end)
     }
 
     /// All entries in ascending order.

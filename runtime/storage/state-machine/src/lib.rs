@@ -15,7 +15,7 @@
 //!     commands      groups: members, epoch, event types
 //! ```
 //!
-//! The `README.md` of this crate explains duplicates, dead letters, schemas and retention.
+//! The `README.md` of this crate explains duplicates, replies, dead letters, schemas and retention.
 
 // In reading order; each module uses only the modules above it.
 mod chunked_map;
@@ -42,6 +42,8 @@ mod id_table;
 
 mod recent_ids;
 
+mod request_table;
+
 mod schedule;
 
 mod totals;
@@ -63,6 +65,8 @@ mod retention;
 mod garbage;
 
 mod disk_usage;
+
+mod requests;
 
 mod apply;
 
@@ -92,6 +96,9 @@ mod faults_test;
 mod duplicates_test;
 
 #[cfg(test)]
+mod requests_test;
+
+#[cfg(test)]
 mod retention_test;
 
 #[cfg(test)]
@@ -109,6 +116,7 @@ mod shares_test;
 pub use checkpoint::DecodeError;
 pub use instances::{Credentials, Instance};
 pub use losses::{Loss, LossCause, LossRecord};
+pub use request_table::Answer;
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;
 pub use state::StateMachine;

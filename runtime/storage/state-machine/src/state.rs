@@ -21,6 +21,7 @@ use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
 use crate::recent_ids::RecentIds;
+use crate::request_table::RequestTable;
 use crate::schedule::{Schedule, ScheduledTotals};
 use crate::schemas::Schemas;
 use crate::topics::Topics;
@@ -36,6 +37,7 @@ pub struct StateMachine {
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
     pub(crate) recent_ids: RecentIds,
+    pub(crate) requests: RequestTable,
     /// `None` unless the cluster was restored or recovered.
     pub(crate) ancestry: Option<Arc<Ancestry>>,
     pub(crate) groups: Groups,

@@ -26,6 +26,8 @@ mod e2e;
 
 mod latency;
 
+mod ask;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -51,6 +53,8 @@ pub enum Command {
     E2e(e2e::Args),
     /// Publish at a steady rate: age of each event when its handler starts
     Latency(latency::Args),
+    /// Ask a stateful service, one request at a time: time until its reply, compared with a publish
+    Ask(ask::Args),
     /// Write and fdatasync as the log does: the upper bound for durable publishes
     Disk(disk::Args),
     /// A further node of a benchmark; started by `e2e`
@@ -66,6 +70,7 @@ pub fn run(context: &Context, command: Command) -> Result<(), CliError> {
         Command::Publish(args) => publish::run(context, args),
         Command::E2e(args) => e2e::run(context, args),
         Command::Latency(args) => latency::run(context, args),
+        Command::Ask(args) => ask::run(context, args),
         Command::Disk(args) => disk::run(context, args),
         Command::Member(args) => member::run(args),
     }
@@ -100,6 +105,9 @@ struct BenchResult {
     /// Delay of the calls behind the requested rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     late_p99_us: Option<f64>,
+    /// The median of a request with its reply, divided by the median of a publish.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    p50_in_publishes: Option<f64>,
     #[serde(flatten)]
     delivery: Option<Delivery>,
 }
@@ -226,6 +234,7 @@ impl Times {
             ack_p50_us: None,
             ack_p99_us: None,
             late_p99_us: None,
+            p50_in_publishes: None,
             delivery: None,
         }
     }
@@ -246,10 +255,14 @@ fn give(output: &Output, result: &BenchResult, unit: &str) -> Result<(), CliErro
         let per_second = count(result.events_per_s as u64);
         let n_mib_per_second = result.events_per_s * result.size as f64 / f64::from(1 << 20);
         let delivery = result.delivery.as_ref().map(|it| it.text() + "\n").unwrap_or_default();
+        let compare =
+            |(n, us)| format!("  the median takes as long as {n:.2} publishes of {us} µs\n");
+        let compared =
+            result.p50_in_publishes.zip(result.ack_p50_us).map(compare).unwrap_or_default();
         format!(
             "{bench}: {per_second} {unit}/s ~ {n_mib_per_second:.2} MiB/s   ({} {unit} of {} B in \
              {wall_s:.2} s)\n{delivery}  p50 {p50_us} µs   p99 {p99_us} µs   p99.9 {p999_us} µs   \
-             max {max_us} µs\n  durable: {}",
+             max {max_us} µs\n{compared}  durable: {}",
             count(*events),
             result.size,
             result.durable

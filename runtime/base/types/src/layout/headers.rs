@@ -1,7 +1,8 @@
-//! The headers of an event: pairs of names and values. In a copy, an [`Origin`] precedes them.
+//! The headers of an event: pairs of names and values. An [`Origin`] or a [`ReplyAddress`] can precede them.
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
+//!   0xfffe u16 · group length u8 · caller length u8 · group · caller    (only in a request)
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
 //!
@@ -58,7 +59,54 @@ impl Origin {
     }
 }
 
+/// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
+pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
+
+/// Makes an event a request. It is no header, so an event that is read and published again is no request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplyAddress<'a> {
+    /// The group that is asked.
+    pub group: &'a str,
+    /// The credential that gets the answer. `None` stands for operators and for the programs that are nodes.
+    pub caller: Option<&'a str>,
+}
+
+impl<'a> ReplyAddress<'a> {
+    /// Returns these encoded headers with the address in front.
+    ///
+    /// # Panics
+    /// If the group or the caller is too long to be a name.
+    pub fn before(&self, headers: &[u8]) -> Vec<u8> {
+        let (group, caller) = (self.group, self.caller.unwrap_or_default());
+        let lengths =
+            [group, caller].map(|name| u8::try_from(name.len()).expect("a name is short"));
+        [&REPLY_ADDRESS_MARK, &lengths, group.as_bytes(), caller.as_bytes(), headers].concat()
+    }
+
+    /// The address at the start of encoded headers, and the bytes after it.
+    fn split(headers: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        let (&[n_group, n_caller], rest) =
+            headers.strip_prefix(&REPLY_ADDRESS_MARK)?.split_first_chunk()?;
+        let (group, rest) = rest.split_at_checked(n_group.into())?;
+        let (caller, rest) = rest.split_at_checked(n_caller.into())?;
+        let (group, caller) = (str::from_utf8(group).ok()?, str::from_utf8(caller).ok()?);
+        Some((Self { group, caller: (!caller.is_empty()).then_some(caller) }, rest))
+    }
+}
+
+/// Splits encoded headers into their origin or reply address, if they have one, and their pairs.
+fn split_prefix(encoded: &[u8]) -> (&[u8], &[u8]) {
+    let after_address = || ReplyAddress::split(encoded).map(|(_, pairs)| pairs);
+    let pairs = Origin::split(encoded).map(|(_, pairs)| pairs).or_else(after_address);
+    encoded.split_at(encoded.len() - pairs.unwrap_or(encoded).len())
+}
+
 impl Event {
+    /// `None` unless the event is a request.
+    pub fn reply_address(&self) -> Option<ReplyAddress<'_>> {
+        ReplyAddress::split(self.headers()).map(|(address, _)| address)
+    }
+
     /// The first value of the header with exactly this name. Malformed headers count as none.
     pub fn header(&self, name: &str) -> Option<&str> {
         let headers = parse(self.headers()).ok()?;
@@ -110,8 +158,7 @@ pub fn put(target: &mut Vec<u8>, name: &str, value: &str) {
 /// value removes its header. Malformed headers stay as they are.
 pub fn replace(encoded: &[u8], new: &[(String, String)]) -> Vec<u8> {
     let Ok(old) = parse(encoded) else { return encoded.to_vec() };
-    let mut replaced =
-        Origin::split(encoded).map(|(origin, _)| origin.before(&[])).unwrap_or_default();
+    let mut replaced = split_prefix(encoded).0.to_vec();
     for (name, value) in old {
         if !new.iter().any(|(other, _)| other.eq_ignore_ascii_case(name)) {
             put(&mut replaced, name, value);
@@ -137,7 +184,7 @@ pub fn emitter(headers: &[(&str, &str)]) -> Option<GroupName> {
 
 /// Parses all names and values.
 pub fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
-    let mut bytes = Origin::split(bytes).map_or(bytes, |(_, rest)| rest);
+    let (_, mut bytes) = split_prefix(bytes);
     let malformed = |why| Malformed { what: "headers", why };
     let mut headers = Vec::new();
     while !bytes.is_empty() {
@@ -185,6 +232,16 @@ mod tests {
         let new = [("a", "4"), ("c", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let old = encoded(&[("A", "1"), ("b", ""), ("a", "2"), ("c", "3")]);
         assert_eq!(replace(&old, &new), encoded(&[("b", ""), ("a", "4")]));
+    }
+
+    #[test]
+    fn a_reply_address_has_its_golden_bytes_and_outlasts_new_headers() {
+        let address = ReplyAddress { group: "shop", caller: Some("web") };
+        let bytes = replace(&address.before(&[]), &[("a".to_owned(), "bc".to_owned())]);
+        assert_eq!(bytes, b"\xfe\xff\x04\x03shopweb\x01\0\x02\0abc");
+        assert_eq!(ReplyAddress::split(&bytes).unwrap().0, address);
+        assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
+        assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(REPLY_ADDRESS_MARK)));
     }
 
     /// With a forged origin, an event would have a wrong position and a wrong fencing token.

@@ -20,6 +20,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::headers::REPLY_ADDRESS_MARK;
 use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::NewEvent;
@@ -35,6 +36,10 @@ pub const FLAG_DUPLICATE_CHECKS: u8 = 1;
 /// Flag: each event is appended to the topic later, at its time. Until then it is
 /// [in the store](super::scheduled).
 pub const FLAG_SCHEDULED: u8 = 2;
+/// Flag: some events have a [reply address](super::headers::ReplyAddress).
+pub const FLAG_REQUESTS: u8 = 4;
+/// Flag: the section is a [reply](super::reply), and nothing is appended to its topic.
+pub const FLAG_REPLY: u8 = 8;
 
 /// Encodes events into one section without intermediate copies.
 #[derive(Debug)]
@@ -99,6 +104,13 @@ impl RecordsBuilder {
         if check != DuplicateCheck::Off {
             self.flags |= FLAG_DUPLICATE_CHECKS;
         }
+        if event.headers.starts_with(&REPLY_ADDRESS_MARK) {
+            self.flags |= FLAG_REQUESTS;
+        }
+    }
+
+    pub(super) fn mark_reply(&mut self) {
+        self.flags |= FLAG_REPLY;
     }
 
     /// The events are appended to their topic later, each at its time.
@@ -176,6 +188,16 @@ impl Records {
     /// Whether its events are appended to the topic later.
     pub const fn is_scheduled(&self) -> bool {
         self.flags & FLAG_SCHEDULED != 0
+    }
+
+    /// Whether any of its events asks for a reply.
+    pub const fn has_requests(&self) -> bool {
+        self.flags & FLAG_REQUESTS != 0
+    }
+
+    /// Whether it is the [reply](super::reply) to an event of its topic.
+    pub const fn is_reply(&self) -> bool {
+        self.flags & FLAG_REPLY != 0
     }
 
     /// Whether any of its events can be a duplicate.

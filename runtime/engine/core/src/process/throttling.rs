@@ -93,7 +93,8 @@ impl<R> Process<R> {
 }
 
 fn n_events(section: &Bytes) -> u32 {
-    Records::parse(section.clone()).map_or(0, |records| records.n_events)
+    let records = Records::parse(section.clone()).ok().filter(|records| !records.is_reply());
+    records.map_or(0, |records| records.n_events)
 }
 
 fn n_emitted<'a>(results: impl Iterator<Item = &'a DeliveryResult>) -> u32 {

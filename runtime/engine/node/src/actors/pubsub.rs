@@ -39,6 +39,7 @@ use crate::messages::peer_message::PeerMessage;
 use crate::messages::peers::Peers;
 use crate::messages::report_sender::ReportSender;
 use crate::messages::to_pubsub::{CommandResult, ToPubSub};
+use crate::messages::waiters::{Wait, WaitEnd, Waiters};
 use crate::messages::worker_inbox::WorkerInbox;
 use crate::shared::{Shared, Storage};
 use crate::telemetry::metrics::{Metrics, TopicLabel};
@@ -67,6 +68,7 @@ pub(crate) struct State {
     new_inboxes: VecDeque<Arc<WorkerInbox>>,
     drain_ports: Vec<RpcReplyPort<()>>,
     peers: Peers,
+    waiters: Waiters,
     clocks: ClockAgreement,
     /// When the other nodes are asked for their time again.
     compare_clocks_at: Duration,
@@ -75,6 +77,13 @@ pub(crate) struct State {
     timer: Timer,
     /// Whether a [`ToPubSub::Deliver`] is in the mailbox.
     is_deliver_queued: bool,
+}
+
+impl State {
+    fn add_waiter(&mut self, wait: Wait, port: RpcReplyPort<WaitEnd>) {
+        let replica = self.process.replica().expect("an instance waits at the leader");
+        self.waiters.add(wait, port, replica.state());
+    }
 }
 
 /// Longest time that delivery runs before other messages are handled. A longer slice increases
@@ -111,6 +120,7 @@ impl Actor for PubSubActor {
             new_inboxes: VecDeque::new(),
             drain_ports: Vec::new(),
             peers,
+            waiters: Waiters::default(),
             clocks: ClockAgreement::new(self.clock.system_time()),
             compare_clocks_at: Duration::ZERO,
             check_instances_at: Duration::ZERO,
@@ -159,6 +169,7 @@ impl PubSubActor {
             ToPubSub::AskLeader(request, port) => self.ask_leader(request, port, state),
             ToPubSub::AskPeer(peer, request, port) => self.ask_peer((peer, request), port, state),
             ToPubSub::WaitUntilApplied(index, port) => state.peers.wait_until_applied(index, port),
+            ToPubSub::WaitForGroup(wait, port) => state.add_waiter(wait, port),
             ToPubSub::WaitForPeers(port) => state.peers.wait_until_drained(port),
             ToPubSub::Input(input) => {
                 match &input {
@@ -223,6 +234,7 @@ impl PubSubActor {
         state.process.step(now, input, &mut state.outputs);
         self.execute_outputs(myself, state);
         if let Some(replica) = state.process.replica() {
+            state.waiters.sweep(now.mono, replica.state());
             self.shared.cluster_time.update(replica.cluster_ms(now), now.mono);
             let n_scheduled = i64::try_from(replica.state().n_scheduled()).unwrap_or(i64::MAX);
             self.shared.metrics.scheduled_events.set(n_scheduled);
@@ -322,8 +334,11 @@ impl PubSubActor {
                         let replica = state.process.replica().expect("it has the snapshot");
                         self.shared.read_names(replica.state());
                     }
-                    if let (Note::Applied(_), Some(replica)) = (&note, state.process.replica()) {
+                    if let (Note::Applied(effects), Some(replica)) =
+                        (&note, state.process.replica())
+                    {
                         self.shared.credentials.update(replica.state());
+                        state.waiters.apply_effects(effects, replica.state());
                     }
                     self.shared.handle_note(note);
                 }

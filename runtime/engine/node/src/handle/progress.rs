@@ -1,8 +1,6 @@
-//! The progress of groups, for routes that wait and for readers that commit to another system.
+//! The progress of groups, for readers that commit to another system.
 
-use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::layout::acks::AckRange;
-use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
 /// Which events of a topic a group has settled.
@@ -25,18 +23,6 @@ impl Progress {
         let before = idx.checked_sub(1).and_then(|idx| self.unsettled.get(idx));
         offset < self.end && before.is_none_or(|range| range.start.plus(range.len.into()) <= offset)
     }
-}
-
-/// Whether the first of these groups that exists has settled an event; `None` if it does not read the topic.
-pub(crate) fn is_settled(
-    state: &StateMachine,
-    groups: &[GroupName],
-    (topic, offset): (&TopicName, Offset),
-) -> Option<bool> {
-    let group = groups.iter().find_map(|name| state.group(name))?;
-    let topic = state.topic_id(topic)?;
-    group.subscriptions.iter().find(|subscription| subscription.topic == topic)?;
-    Some(state.event_state(group.id, topic, offset) == EventState::Settled)
 }
 
 #[cfg(test)]

@@ -47,6 +47,7 @@ use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::shared::credentials::CredentialTable;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
+use crate::shared::known_readers::KnownReaders;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
 use crate::shared::shares::Shares;
@@ -151,6 +152,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         credentials: CredentialTable::default(),
         shares: Shares::default(),
         turns: Turns::new(),
+        known_readers: KnownReaders::default(),
         inbound_room: KeyedSemaphore::new(),
         cluster_time: ClusterTime::default(),
         running: Arc::new(node_parts.running),

@@ -11,6 +11,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 
 use crate::messages::service_summary::ServiceSummary;
+use crate::messages::waiters::Wait;
 
 /// The largest question. The leader keeps one report of each instance.
 pub(crate) const QUESTION_BYTES_MAX: usize = 256 * 1_024;
@@ -21,9 +22,8 @@ pub(crate) enum Question {
     Report(Box<InstanceReport>),
     /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
-    /// The answer is as in [`NodeHandle::is_settled`](crate::handle::NodeHandle::is_settled). The first of the
-    /// groups that exists counts.
-    IsSettled { groups: Vec<GroupName>, topic: TopicName, offset: Offset },
+    /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
+    Wait(Wait),
     /// The answer has the ack floor and the next offset of each topic that this group of the instance reads.
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.

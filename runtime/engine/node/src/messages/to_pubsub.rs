@@ -20,6 +20,7 @@ use crate::error::CommandError;
 use crate::messages::instance_links::{InstanceEvent, InstanceLink};
 use crate::messages::peer_message::{PeerRequest, RelayedEvent, RelayedLink};
 use crate::messages::peers::PeerResult;
+use crate::messages::waiters::{Wait, WaitEnd};
 use crate::messages::worker_inbox::WorkerInbox;
 
 /// The result of a command.
@@ -44,6 +45,8 @@ pub(crate) enum ToPubSub {
     AskPeer(NodeId, PeerRequest, RpcReplyPort<PeerResult>),
     /// Asks for a reply once this node has applied the log up to this entry.
     WaitUntilApplied(LogIndex, RpcReplyPort<()>),
+    /// Asks for a reply once this node knows that a group has reached a goal.
+    WaitForGroup(Wait, RpcReplyPort<WaitEnd>),
     /// Asks for a reply once no linked node needs this node to shut down.
     WaitForPeers(RpcReplyPort<()>),
     /// An input of the process.

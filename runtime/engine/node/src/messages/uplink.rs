@@ -27,6 +27,7 @@ use tidings_types::id::{ClusterId, InstanceNonce, NodeId};
 use tidings_types::limits::{
     CALL_TIMEOUT, INSTANCE_START_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX,
 };
+use tidings_types::name::CredentialName;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::net::lookup_host;
 use tokio::sync::watch;
@@ -112,6 +113,8 @@ pub(crate) struct Uplink {
     /// The entries of `TIDINGS_CONNECT`: `host:port`.
     names: Vec<String>,
     secret: SecretSource,
+    /// The name in that secret. A rotation keeps it.
+    pub(crate) credential: CredentialName,
     nonce: InstanceNonce,
     dialer: Box<dyn Dialer>,
     links: Mutex<Links>,
@@ -167,10 +170,11 @@ impl Uplink {
         nonce: InstanceNonce,
         dialer: impl Dialer,
     ) -> Result<Arc<Self>, ConnectError> {
-        secret.read()?;
+        let credential = secret.read()?.name().clone();
         Ok(Arc::new(Self {
             names,
             secret,
+            credential,
             nonce,
             dialer: Box::new(dialer),
             links: Mutex::default(),

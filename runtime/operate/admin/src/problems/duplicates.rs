@@ -1,9 +1,11 @@
-//! Problems with duplicates: topics with more ids than the cluster remembers, and emitted events that were dropped.
+//! Problems with duplicates: more ids or answers than the cluster remembers, and emitted events that were dropped.
 
 use std::time::Duration;
 
 use tidings_api::{GroupInfo, ProblemInfo, shell_quote};
-use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX};
+use tidings_types::limits::{
+    ALL_REQUESTS_BYTES_MAX, DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX, WAITING_IDS_MAX,
+};
 
 use crate::problems::text::{count, problem, quoted};
 use crate::recorder::emitted_duplicates::EmittedDuplicate;
@@ -21,6 +23,21 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
         ),
         command: "tidings topic ls".to_owned(),
         ..problem(1, "duplicate_window", title)
+    }
+}
+
+/// `window` is how long the largest caller of `group` can still get an answer again.
+pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemInfo {
+    let (window_s, whole_s) = (window.as_secs(), DUPLICATE_WINDOW.as_secs());
+    let n_mib = ALL_REQUESTS_BYTES_MAX >> 20;
+    ProblemInfo {
+        detail: format!(
+            "The cluster keeps {n_mib} MiB of requests and replies, and the share of the largest caller covers \
+             {window_s} s instead of {whole_s} s. A request that is repeated after that time does not get its \
+             first answer. Smaller replies are kept longer."
+        ),
+        command: format!("tidings group show {group}"),
+        ..problem(1, "reply_window", format!("Replies of {group} are kept for a shorter time"))
     }
 }
 

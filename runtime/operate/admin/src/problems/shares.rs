@@ -17,9 +17,11 @@ pub(crate) fn share_exceeded(
         Share::SchemaBytes | Share::CompiledSchemaBytes => {
             ("Look for schemas that it no longer needs.", "schema")
         }
-        Share::Connections | Share::RequestBytes | Share::StateReads => {
-            ("Its program must send fewer requests at a time.", "credential")
-        }
+        Share::Connections
+        | Share::RequestBytes
+        | Share::StateReads
+        | Share::WaitingRequests
+        | Share::WaitingCalls => ("Its program must send fewer requests at a time.", "credential"),
         Share::CheckSeconds => {
             ("Its program must send less data at a time, or needs simpler schemas.", "schema")
         }

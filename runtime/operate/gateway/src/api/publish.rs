@@ -23,6 +23,7 @@ use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
 use tokio::time::timeout;
 
+use crate::api::replies::ReplyWait;
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
 use crate::error_codes;
@@ -66,17 +67,24 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     };
     let mut events = caller.parse(api.handle(), body.bytes.len(), parser).await?;
     caller.check_emitters(api.handle(), &events).await?;
-    match format {
-        PublishFormat::One | PublishFormat::CloudEvent => {
-            let event = events.pop().expect("only a batch can be empty");
-            publish_one((&api, &caller), name, id, event).await
-        }
-        // CloudEvents allows an empty batch.
-        _ if events.is_empty() => {
-            let (topic, count) = (name.into(), Some(0));
-            json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() })
-        }
-        _ => publish_all((&api, &caller), name, id, events).await,
+    let is_one = matches!(format, PublishFormat::One | PublishFormat::CloudEvent);
+    let only = events.first_mut().filter(|_| is_one);
+    let wait = ReplyWait::prepare((&api, &caller), (&name, call.query), only).await?;
+    // CloudEvents allows an empty batch.
+    if events.is_empty() {
+        let (topic, count) = (name.into(), Some(0));
+        return json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() });
+    }
+    if !is_one {
+        return publish_all((&api, &caller), name, id, events).await;
+    }
+    let event = events.into_iter().next().expect("only a batch can be empty");
+    let published = publish_one((&api, &caller), name, id, event).await?;
+    // A request that waits must not hold the memory for bodies.
+    drop(body);
+    match wait {
+        Some(wait) => Box::pin(wait.respond((&api, &caller), published)).await,
+        None => json(StatusCode::CREATED, &published),
     }
 }
 
@@ -100,7 +108,7 @@ async fn publish_one(
     name: TopicName,
     topic: TopicId,
     request: EventRequest<'_>,
-) -> ApiResult<PublishedInfo> {
+) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
     let mut id = [0; ID_BYTES];
@@ -122,7 +130,7 @@ async fn publish_one(
         stored_result(stored)
     };
     let (id, topic, warnings) = (Some(event.id.to_owned()), name.into(), warnings(&checked));
-    json(StatusCode::CREATED, &PublishedInfo { id, topic, result, warnings, ..Default::default() })
+    Ok(PublishedInfo { id, topic, result, warnings, ..Default::default() })
 }
 
 async fn publish_all(
@@ -158,8 +166,15 @@ async fn publish_all(
     }
     let (topic, count, warnings) = (name.into(), Some(events.len() as u64), warnings(&checked));
     let result = EventResult { partition, ..EventResult::default() };
-    let published =
-        PublishedInfo { id: None, topic, result, first_offset, count, events: results, warnings };
+    let published = PublishedInfo {
+        topic,
+        result,
+        first_offset,
+        count,
+        events: results,
+        warnings,
+        ..Default::default()
+    };
     json(StatusCode::CREATED, &published)
 }
 

@@ -3,15 +3,11 @@
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_types::backoff::Backoff;
+use tidings_node::handle::waits::NotSettled;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
-use tokio::time::sleep;
 
 use super::{Published, Publisher};
-
-const POLL_MIN: Duration = Duration::from_millis(1);
-const POLL_MAX: Duration = Duration::from_millis(20);
 
 /// The place of an event in its topic. A client can carry it from one request to the next.
 ///
@@ -98,30 +94,12 @@ impl Publisher {
         else {
             return Err(not_subscribed());
         };
-        // A service that has just started may not have subscribed yet, so that is no reason to give up.
-        let mut is_subscribed = true;
-        let settled = async {
-            let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
-            loop {
-                let event = (topic_name.clone(), offset);
-                match self.handle.is_settled(group_name.clone(), event).await {
-                    Ok(Some(true)) => return,
-                    Ok(is_settled) => is_subscribed = is_settled.is_some(),
-                    // The node is too busy to answer, or is stopping.
-                    Err(_) => {}
-                }
-                sleep(backoff.next_delay()).await;
+        let settled = self.handle.wait_until_settled(&group_name, (topic_name, offset), timeout);
+        settled.await.map_err(|error| match error {
+            NotSettled::Timeout => {
+                WaitError::Timeout { group: group.into(), topic: topic.into(), offset, timeout }
             }
-        };
-        match tokio::time::timeout(timeout, settled).await {
-            Ok(()) => Ok(()),
-            Err(_) if is_subscribed => Err(WaitError::Timeout {
-                group: group.into(),
-                topic: topic.into(),
-                offset,
-                timeout,
-            }),
-            Err(_) => Err(not_subscribed()),
-        }
+            NotSettled::NotSubscribed => not_subscribed(),
+        })
     }
 }

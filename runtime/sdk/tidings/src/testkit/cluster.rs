@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use crate::error::Result;
 use crate::event::Event;
 use crate::publish::Published;
+use crate::publish::Request;
 use crate::service::Service;
 use crate::state::Stateful;
 use crate::testkit::instance::{TestCredential, TestInstance, permissions};
@@ -141,12 +142,20 @@ impl TestCluster {
         self.any().state::<S>(key).await
     }
 
-    /// As [`TestNode::ask`], at any running node.
+    /// As [`TestNode::ask_state`], at any running node.
     ///
     /// # Panics
     /// If the event becomes a dead letter, or is not handled after an hour.
-    pub async fn ask<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
-        self.any().ask::<S>(event).await
+    pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
+        self.any().ask_state::<S>(event).await
+    }
+
+    /// As [`TestNode::ask`], at any running node.
+    ///
+    /// # Panics
+    /// If the request gets no reply within an hour.
+    pub async fn ask<R: Request>(&self, group: &str, request: R) -> R::Reply {
+        self.any().ask(group, request).await
     }
 
     fn any(&self) -> &TestNode {

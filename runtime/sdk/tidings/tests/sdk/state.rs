@@ -99,7 +99,8 @@ impl Accounts {
                 Step::Fatal => return Err(Failure::fatal("never")),
                 Step::Skip => return Err(Failure::skip("not needed")),
                 Step::Ask => {
-                    let asked = cx.publisher().ask::<Self>(&told("other", []), 1.secs()).await;
+                    let asked =
+                        cx.publisher().ask_state::<Self>(&told("other", []), 1.secs()).await;
                     lines.extend(asked.err().map(|error| error.to_string()));
                 }
             }

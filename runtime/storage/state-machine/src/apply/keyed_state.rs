@@ -93,8 +93,10 @@ fn check(
 
 /// Whether the group will get one of these events, and has a handler for it.
 fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool {
-    let reader =
-        state.groups.get(&group).filter(|it| it.subscriptions.contains_key(&records.topic));
+    let reader = state
+        .groups
+        .get(&group)
+        .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
     reader.is_some_and(|it| records.events().flatten().any(|event| it.types.contains(event.kind())))
 }
 

@@ -5,6 +5,7 @@
 //! are stored, and the error names them.
 
 mod chunks;
+mod reply;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tidings::api::routes::Publish;
-use tidings::api::{EventBody, EventResult, PublishedInfo, Request, Text};
+use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Request, Text};
 use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -44,6 +45,9 @@ pub(crate) struct Args {
     /// Publish it later: at this time (2026-01-02T03:04:05Z), or after this delay (10m)
     #[arg(long, value_name = "WHEN")]
     deliver_at: Option<String>,
+    /// Wait for the reply of this group's handler, and print it
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["deliver_at", "file"])]
+    reply_from: Option<String>,
     /// File with one {"type","key"?,"id"?,"time"?,"data"} or one CloudEvent per line, or - for
     /// standard input. The output of `tail -o jsonl` and of `dead export` is such a file
     #[arg(long, value_name = "FILE", conflicts_with_all = ["data", "kind", "key", "id", "deliver_at"])]
@@ -70,7 +74,12 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 }
 
 async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Result<(), CliError> {
-    let (request, began) = (outgoing(&args)?, Instant::now());
+    if let Some(group) = &args.reply_from {
+        let published = client.call(outgoing(&args, &reply::query(context, group)?)?).await?;
+        warn(context, &published.warnings);
+        return reply::show(context, group, &published);
+    }
+    let (request, began) = (outgoing(&args, &PublishQuery::default())?, Instant::now());
     let published = client.call(request).await?;
     let ms = began.elapsed().as_secs_f64() * 1e3;
     let (topic, id) = (&published.topic, published.id.as_deref().unwrap_or_default());
@@ -102,13 +111,13 @@ fn warn<'a>(context: &Context, warnings: impl IntoIterator<Item = &'a String>) {
     warnings.into_iter().for_each(|warning| context.output.hint(&format!("warning: {warning}")));
 }
 
-fn outgoing(args: &Args) -> Result<Request<PublishedInfo>, CliError> {
+fn outgoing(args: &Args, query: &PublishQuery) -> Result<Request<PublishedInfo>, CliError> {
     let data = content(args.data.as_deref().unwrap_or_default())?;
     let words = [&args.kind, &args.key, &args.id, &args.deliver_at];
     let [kind, key, id, deliver_at] = words.map(|word| Some(Text(word.as_ref()?.into())));
     let (kind, data) = (kind.unwrap_or_default(), Some(&*data));
     let event = EventBody { kind, key, id, deliver_at, data, ..EventBody::default() };
-    Ok(Publish::request(&args.topic, &event))
+    Ok(Publish::request(&args.topic, query, &event))
 }
 
 /// The payload as given, or standard input for `-`. Checks that it is JSON.
@@ -272,10 +281,14 @@ mod tests {
                 key: Some("k\"".to_owned()),
                 id: None,
                 deliver_at: None,
+                reply_from: None,
                 file: None,
             };
             let expected = format!(r#"{{"type":"a.v1","key":"k\"","data":{data}}}"#);
-            assert_eq!(outgoing(&args).unwrap().body.unwrap().1, expected);
+            assert_eq!(
+                outgoing(&args, &PublishQuery::default()).unwrap().body.unwrap().1,
+                expected
+            );
         }
     }
 

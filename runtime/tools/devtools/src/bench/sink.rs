@@ -61,6 +61,9 @@ impl Handlers {
         stateful: false,
     };
 
+    /// One group that counts the events of each key.
+    pub(super) const COUNTER: Self = Self { stateful: true, ..Self::IDLE };
+
     pub(super) const fn is_slow(&self) -> bool {
         !self.handler_time.is_zero()
     }

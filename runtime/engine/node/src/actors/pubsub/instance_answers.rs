@@ -13,8 +13,8 @@ use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::handle::keyed_state::{KeyLookup, ReadStateError};
-use crate::handle::progress::is_settled;
 use crate::messages::instance_question::{ClusterView, Question, VisibleTopic};
+use crate::messages::waiters::{Goal, Wait, WaitEnd};
 use crate::shared::Shared;
 
 /// The answer to a question.
@@ -22,6 +22,8 @@ pub(crate) enum Answer {
     Ready(Value),
     /// It has to be read from the store.
     Key(KeyLookup),
+    /// It is known when this wait ends.
+    Later(Wait),
 }
 
 /// `None` if the instance is closed or its credential is revoked.
@@ -48,9 +50,13 @@ pub(crate) fn answer(
         }
         Question::Report(report) => json!(shared.instances.set_report(instance, *report)),
         Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
-        Question::IsSettled { groups, topic, offset } => {
-            let is_visible = permissions.may_use(&topic);
-            json!(is_visible.then(|| is_settled(state, &groups, (&topic, offset))).flatten())
+        Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
+        Question::Wait(mut wait) => {
+            // An instance gets only its own answers, whichever caller it names.
+            if let Goal::Answered(_, caller) = &mut wait.goal {
+                *caller = Some(state.instance(instance)?.credential.clone());
+            }
+            return Some(Answer::Later(wait));
         }
         Question::Positions(group) => {
             let group = state.group(&group).filter(|_| permissions.may_join(&group));

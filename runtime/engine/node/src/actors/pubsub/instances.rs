@@ -10,8 +10,10 @@ use tidings_link::instances::End;
 use tidings_replica::Replica;
 use tidings_types::codec::decode;
 use tidings_types::id::NodeId;
-use tidings_types::limits::INSTANCE_READS_MAX;
+use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::share::Share;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tracing::debug;
 
 use crate::actors::pubsub::instance_answers::{Answer, answer};
@@ -22,10 +24,13 @@ use crate::messages::instance_links::{InstanceEvent, InstanceLink, LinkSender};
 use crate::messages::instance_question::QUESTION_BYTES_MAX;
 use crate::messages::peer_message::{PeerMessage, PeerRequest, RelayedEvent, RelayedLink};
 use crate::messages::to_pubsub::ToPubSub;
+use crate::messages::waiters::Wait;
 use crate::telemetry::observer::IncidentKind;
 
 /// How often the links are compared with the credentials. Each message is checked too.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the leader holds a wait. An instance does not tell it when a caller gives up.
+const WAIT_HELD_MAX: Duration = Duration::from_secs(2);
 
 impl PubSubActor {
     pub(super) fn instance_event(
@@ -134,7 +139,7 @@ impl PubSubActor {
         }
     }
 
-    fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &State) {
+    fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &mut State) {
         let parsed =
             (question.len() <= QUESTION_BYTES_MAX).then(|| serde_json::from_slice(question).ok());
         let Some(question) = parsed.flatten() else {
@@ -148,11 +153,35 @@ impl PubSubActor {
             (Some(Answer::Ready(answer)), _) => {
                 send_parts(&self.shared, from, id, Bytes::from(answer.to_string()));
             }
+            (Some(Answer::Later(wait)), _) => self.answer_later((from, id), wait, state),
             (Some(Answer::Key(lookup)), Some(leader)) => {
                 self.answer_from_store((from, id), lookup, leader);
             }
             _ => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
         }
+    }
+
+    /// The instance asks again if the wait has not ended in time, or if too many calls of its credential wait.
+    fn answer_later(&self, (to, id): (NodeId, u64), wait: Wait, state: &mut State) {
+        let shared = Arc::clone(&self.shared);
+        let instance = state.process.replica().and_then(|leader| leader.state().instance(to));
+        let credential = instance.map(|instance| &instance.credential);
+        let Some((credential, link)) = credential.zip(shared.instances.get(to)) else { return };
+        let mut held =
+            shared.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
+        if held.grow(1).is_err() {
+            return shared.send(to, &PeerMessage::Reply { id, reply: None });
+        }
+        let (port, ended) = oneshot::channel();
+        state.add_waiter(wait, port.into());
+        self.shared.core.spawn(async move {
+            let end = timeout(WAIT_HELD_MAX, ended).await.ok().and_then(Result::ok);
+            // Another instance may have its id by now.
+            if shared.instances.is_up(&link) {
+                send_parts(&shared, to, id, serde_json::json!(end).to_string().into());
+            }
+            drop(held);
+        });
     }
 
     /// The instance asks again if the store has not reached the entry that is committed now, or if too many

@@ -41,16 +41,16 @@ async fn only_successes_change_the_state() {
 #[tokio::test(start_paused = true)]
 async fn key_has_a_row_only_while_it_needs_one() {
     let node = accounts().start().await;
-    assert_eq!(node.ask::<Accounts>(told("ann", [Step::Emit])).await, None);
+    assert_eq!(node.ask_state::<Accounts>(told("ann", [Step::Emit])).await, None);
     assert_eq!(totals(&node).await, StateTotals::default());
     let timer = Step::SetTimer("later".to_owned(), 1.mins());
-    assert_eq!(node.ask::<Accounts>(told("ann", [note("a"), timer])).await, lines(&["a"]));
+    assert_eq!(node.ask_state::<Accounts>(told("ann", [note("a"), timer])).await, lines(&["a"]));
     assert!(matches!(totals(&node).await, StateTotals { n_keys: 1, n_timers: 1, n_bytes: 35 }));
 
-    assert_eq!(node.ask::<Accounts>(told("ann", [Step::Delete, note("b")])).await, None);
+    assert_eq!(node.ask_state::<Accounts>(told("ann", [Step::Delete, note("b")])).await, None);
     assert_eq!(totals(&node).await, StateTotals::default());
     sleep(2.mins()).await;
-    assert_eq!(node.ask::<Accounts>(told("ann", [note("c")])).await, lines(&["c"]));
+    assert_eq!(node.ask_state::<Accounts>(told("ann", [note("c")])).await, lines(&["c"]));
 }
 
 /// Each limit must make a dead letter that names it, and leave the state as it was.
@@ -66,7 +66,7 @@ async fn event_beyond_a_limit_becomes_a_dead_letter() {
         (told("", [note("keyless")]), "has no key"),
     ];
     for (event, limit) in cases {
-        let asked = node.publisher().ask::<Accounts>(&event, 1.mins()).await;
+        let asked = node.publisher().ask_state::<Accounts>(&event, 1.mins()).await;
         let Err(StateError::DeadLetter { message, .. }) = asked else { panic!("{asked:?}") };
         assert!(message.contains(limit), "{message}");
     }
@@ -94,7 +94,7 @@ async fn large_rows_and_many_emitted_events_are_committed() {
 #[tokio::test(start_paused = true)]
 async fn handler_cannot_ask() {
     let node = accounts().start().await;
-    let lines = node.ask::<Accounts>(told("ann", [Step::Ask])).await.unwrap();
+    let lines = node.ask_state::<Accounts>(told("ann", [Step::Ask])).await.unwrap();
     assert!(lines.concat().starts_with("a handler cannot ask accounts"), "{lines:?}");
 }
 
@@ -102,7 +102,7 @@ async fn handler_cannot_ask() {
 #[tokio::test(start_paused = true)]
 async fn handler_runs_again_after_an_edit() {
     let node = accounts().start().await;
-    node.ask::<Accounts>(told("ann", [note("old")])).await;
+    node.ask_state::<Accounts>(told("ann", [note("old")])).await;
     node.publish(told("ann", [Step::Sleep(10.secs()), note("slow"), Step::Emit])).await;
     sleep(1.secs()).await;
     assert!(edit(&node, "ann", Some((1, r#"["edited"]"#))).await);
@@ -136,7 +136,7 @@ async fn reset_replays_into_an_empty_state() {
 #[tokio::test(start_paused = true)]
 async fn group_is_stateful_from_its_start_or_never() {
     let node = accounts().start().await;
-    node.ask::<Accounts>(told("ann", [])).await;
+    node.ask_state::<Accounts>(told("ann", [])).await;
     let create = |name: &str, topic: &str| Command::CreateGroup {
         name: name.to_owned().try_into().unwrap(),
         topics: vec![TopicName::new(topic).unwrap()],
@@ -212,7 +212,7 @@ async fn timer_that_could_never_fire_is_an_error() {
 #[should_panic(expected = "accounts has no handler for account.counted.v1")]
 async fn test_that_asks_the_wrong_service_fails_at_once() {
     let event = Counted { account: "ann".to_owned(), n_lines: 0 };
-    accounts().start().await.ask::<Accounts>(event).await;
+    accounts().start().await.ask_state::<Accounts>(event).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -26,12 +26,12 @@ fn cancel(name: &str) -> Step {
 async fn timers_fire_once_at_their_time_despite_a_crash() {
     let node = accounts().start().await;
     let timers = [timer("late", 2.mins()), timer("early", 1.mins()), timer("never", 90.secs())];
-    node.ask::<Accounts>(told("ann", timers)).await;
+    node.ask_state::<Accounts>(told("ann", timers)).await;
     sleep(1.mins() - 100.millis()).await;
     assert_eq!(node.state::<Accounts>("ann").await, None);
     sleep(150.millis()).await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["early"]));
-    node.ask::<Accounts>(told("ann", [cancel("never"), timer("late", 3.mins())])).await;
+    node.ask_state::<Accounts>(told("ann", [cancel("never"), timer("late", 3.mins())])).await;
 
     let node = accounts().start_on(node.crash().await).await;
     sleep(170.secs()).await;
@@ -57,7 +57,7 @@ async fn timer_that_has_fired_can_be_cancelled_and_replaced() {
         Step::CancelExpiry,
         note("kept"),
     ];
-    node.ask::<Accounts>(told("ann", undo)).await;
+    node.ask_state::<Accounts>(told("ann", undo)).await;
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["kept"]));
     sleep(2.mins()).await;
@@ -114,8 +114,11 @@ async fn many_timers_with_the_same_time_all_fire() {
 #[tokio::test(start_paused = true)]
 async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
     let node = accounts().start().await;
-    node.ask::<Accounts>(told("ann", [note("a"), timer("b", 1.mins()), Step::ExpireIn(2.mins())]))
-        .await;
+    node.ask_state::<Accounts>(told(
+        "ann",
+        [note("a"), timer("b", 1.mins()), Step::ExpireIn(2.mins())],
+    ))
+    .await;
     let id = node.handle().read_state(|state| state.group(&group()).map(|it| it.id)).await.unwrap();
     let rows = node.handle().store().get(Table::State(id.unwrap()), &["ann".into()]).unwrap().value;
     for pending in Row::parse(rows[0].clone().unwrap()).unwrap().timers {
@@ -124,6 +127,6 @@ async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
         let event = RawEvent { id: None, event_type, key: "ann", headers: &[], payload };
         node.publisher().publish_raw("commands", &event).await.unwrap();
     }
-    assert_eq!(node.ask::<Accounts>(told("ann", [])).await, lines(&["a"]));
+    assert_eq!(node.ask_state::<Accounts>(told("ann", [])).await, lines(&["a"]));
     assert_eq!(totals(&node).await.n_timers, 2);
 }

@@ -67,15 +67,15 @@ async fn every_event_counts_once_during_a_deploy() {
 #[ignore = "takes seconds"]
 async fn unreadable_state_is_never_overwritten() {
     let node = TestNode::start(|| Counting).await;
-    node.ask::<Counting>(told("new", [])).await;
+    node.ask_state::<Counting>(told("new", [])).await;
     let node = accounts().start_on(node.stop().await).await;
-    node.ask::<Accounts>(told("healthy", [])).await;
+    node.ask_state::<Accounts>(told("healthy", [])).await;
     edit(&node, "wrong", Some((1, "7"))).await;
     for key in ["new", "wrong"] {
         node.publish(told(key, [note("waits")])).await;
     }
     sleep(5.mins()).await;
-    assert_eq!(node.ask::<Accounts>(told("healthy", [note("a")])).await, lines(&["a"]));
+    assert_eq!(node.ask_state::<Accounts>(told("healthy", [note("a")])).await, lines(&["a"]));
     assert_eq!((node.attempts(), node.dead_letters().await.len()), (2, 0));
     let error = async |key| match node.publisher().state::<Accounts>(key).await {
         Err(StateError::Unreadable { source, .. }) => source,
@@ -95,7 +95,7 @@ async fn unreadable_state_is_never_overwritten() {
 #[tokio::test(start_paused = true)]
 async fn upgrade_that_panics_gives_no_event_up() {
     let node = TestNode::start(|| Counting).await;
-    node.ask::<Counting>(told("healthy", [])).await;
+    node.ask_state::<Counting>(told("healthy", [])).await;
     edit(&node, "ann", Some((1, "null"))).await;
     node.publish(told("ann", [])).await;
     sleep(10.secs()).await;
@@ -141,7 +141,7 @@ impl Carts {
 #[tokio::test(start_paused = true)]
 async fn a_state_that_its_writer_cannot_read_is_not_stored() {
     let node = TestNode::start(|| Carts).await;
-    let empty = node.ask::<Carts>(told("ann", [])).await;
+    let empty = node.ask_state::<Carts>(told("ann", [])).await;
     node.publish(told("ann", [note("book")])).await;
     node.wait_until_settled("carts").await;
     assert!(node.dead_letters().await[0].message.starts_with("the new state cannot be encoded"));

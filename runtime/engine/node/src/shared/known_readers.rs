@@ -1,0 +1,38 @@
+//! The groups that were just found to read a topic, so that a stream of requests does not ask that each time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_types::name::{GroupName, TopicName};
+
+/// For this long after a group has left a topic, a request can be stored before it gets its error.
+const KEPT_FOR: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct KnownReaders(Mutex<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    readers: BTreeMap<TopicName, BTreeSet<GroupName>>,
+    valid_until: Duration,
+}
+
+impl KnownReaders {
+    pub(crate) fn contains(&self, group: &GroupName, topic: &TopicName, now: Duration) -> bool {
+        self.lock(now).readers.get(topic).is_some_and(|groups| groups.contains(group))
+    }
+
+    pub(crate) fn insert(&self, group: GroupName, topic: TopicName, now: Duration) {
+        self.lock(now).readers.entry(topic).or_default().insert(group);
+    }
+
+    fn lock(&self, now: Duration) -> MutexGuard<'_, Inner> {
+        // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
+        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if inner.valid_until <= now {
+            *inner = Inner { readers: BTreeMap::new(), valid_until: now + KEPT_FOR };
+        }
+        inner
+    }
+}

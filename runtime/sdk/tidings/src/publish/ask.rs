@@ -1,0 +1,225 @@
+//! Requests: events whose publisher waits for the reply of one service.
+
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use thiserror::Error;
+use tidings_core::error::PublishError as NodeError;
+use tidings_node::handle::waits::Answer;
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::layout::headers::ReplyAddress;
+use tidings_types::limits::PUBLISH_TIMEOUT;
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tokio::time::{Instant, sleep};
+
+use super::{EncodedEvent, PublishError, Publisher, topic_name};
+use crate::codec::{DecodeError, Json};
+use crate::event::{Event, EventId, EventType, WithHeaders, WithId};
+
+/// A service that starts for the first time gets this long to create its group.
+const SUBSCRIBE_WAIT_MAX: Duration = Duration::from_secs(1);
+const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// An event whose handler [replies](crate::cx::Cx::reply), so that a publisher can [ask](Publisher::ask) with it.
+///
+/// ```
+/// # use tidings::prelude::*;
+/// #[derive(Event, Serialize, Deserialize)]
+/// #[event(topic = "seats", type = "seat.requested.v1", key = seat)]
+/// struct SeatRequested { seat: u32 }
+///
+/// impl Request for SeatRequested {
+///     type Reply = bool;
+/// }
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` has no reply type",
+    note = "add `impl Request for {Self} {{ type Reply = …; }}`"
+)]
+pub trait Request: Event {
+    /// The caller decodes the JSON of the reply as this type.
+    type Reply: DeserializeOwned;
+}
+
+impl<R: Request> Request for WithId<R> {
+    type Reply = R::Reply;
+}
+
+impl<R: Request> Request for WithHeaders<R> {
+    type Reply = R::Reply;
+}
+
+/// Why [`Publisher::ask`] has no reply to return. If the error has an `id`, the event is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum AskError {
+    /// A handler has called `ask`. Nothing was published.
+    #[error(
+        "a handler cannot ask {group}: two services that wait for each other would stop; emit an event instead"
+    )]
+    AskedByHandler {
+        /// The group that was asked.
+        group: String,
+    },
+    /// The group does not exist, or does not read the topic. Nothing was published.
+    #[error("no group {group} reads the topic {topic}; nothing was stored")]
+    NotSubscribed {
+        /// The group that was asked.
+        group: String,
+        /// Topic of the event.
+        topic: &'static str,
+    },
+    /// Another broker stores the topic, and cannot commit a reply with an ack. Nothing was published.
+    #[error("{group} cannot reply, because a broker stores the topic {topic}; nothing was stored")]
+    AtBroker {
+        /// The group that was asked.
+        group: String,
+        /// Topic of the event.
+        topic: &'static str,
+    },
+    /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    /// The event will still be handled. Ask again [with its id](Event::with_id) to wait longer.
+    #[error(
+        "the event {id} is stored, but {group} has not answered within {timeout:?}; ask again with this id"
+    )]
+    Timeout {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+        /// The time that the caller has allowed.
+        timeout: Duration,
+    },
+    /// The handler has not replied, or has skipped the event, or the group has no handler for its type.
+    #[error("{group} has settled the event {id} without a reply")]
+    NoReply {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+    },
+    /// The event has become a dead letter.
+    #[error("{group} has given up the event {id}: {message}")]
+    DeadLetter {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+        /// The last error of its handler.
+        message: String,
+    },
+    /// The cluster has no answer for this caller, and will not get one.
+    #[error(
+        "the event {id} is stored, but its answer is no longer kept, {group} has left the topic, or the first \
+         event with this id was no request of this caller to that group"
+    )]
+    Unavailable {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+    },
+    /// The handler has succeeded, but its reply is no [`Request::Reply`].
+    #[error("the reply of {group} to the event {id}: {source}")]
+    Undecodable {
+        /// The group that was asked.
+        group: String,
+        /// Id of the stored event.
+        id: EventId,
+        /// Error of the codec.
+        source: DecodeError,
+    },
+}
+
+impl Publisher {
+    /// Publishes an event, and returns the [reply](crate::cx::Cx::reply) of the service with this
+    /// [`GROUP`](crate::service::Service::GROUP). The reply is committed with the ack, the state and the emitted
+    /// events of its handler.
+    ///
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "seats", type = "seat.requested.v1", key = seat)]
+    /// # struct SeatRequested { seat: u32 }
+    /// # impl Request for SeatRequested { type Reply = bool; }
+    /// # async fn example(publisher: Publisher) -> Result<(), AskError> {
+    /// let request = SeatRequested { seat: 7 }.with_id("click-81");
+    /// let is_booked = publisher.ask("booking", &request, 2.secs()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer for ten minutes.
+    /// `docs/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
+    /// [broadcast](crate::plan::Plan::broadcast) service is asked in this process.
+    ///
+    /// # Errors
+    /// See [`AskError`]. After [`AskError::Timeout`], the event is stored and will still be handled.
+    pub async fn ask<R: Request>(
+        &self,
+        group: &str,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Reply, AskError> {
+        let group = group.to_owned();
+        if self.is_in_worker {
+            return Err(AskError::AskedByHandler { group });
+        }
+        let topic = topic_name(R::TOPIC, R::TYPE)?;
+        if self.handle.topic_store().is_some_and(|store| store.address_of(&topic).is_some()) {
+            return Err(AskError::AtBroker { group, topic: R::TOPIC });
+        }
+        let topic_id = self.topic_of(&EventType::of::<R>()).await?;
+        let Some(asked) = self.find_reader(&group, &topic).await? else {
+            return Err(AskError::NotSubscribed { group, topic: R::TOPIC });
+        };
+
+        let (caller, time_ms) = (self.handle.own_credential(), self.wall_ms());
+        let address =
+            ReplyAddress { group: asked.as_str(), caller: caller.map(CredentialName::as_str) };
+        let mut encoded = EncodedEvent::of(request)?;
+        encoded.headers = address.before(&encoded.headers);
+        let id = self.id_or_new(request.chosen_id(), time_ms);
+        // A new id is remembered too, because the caller may repeat the request with it.
+        let stored = self
+            .node
+            .publish(topic_id, &encoded.event::<R>(&id, time_ms), DuplicateCheck::Id)
+            .await;
+        encoded.put_back();
+        let offset = stored.map_err(PublishError::from)?.position.offset;
+
+        match self.handle.wait_for_answer((asked, caller), (topic, offset), timeout).await {
+            Some(Answer::Replied(json)) => Json::decode(json.as_bytes())
+                .map_err(|source| AskError::Undecodable { group, id, source }),
+            Some(Answer::NoReply) => Err(AskError::NoReply { group, id }),
+            Some(Answer::DeadLetter(message)) => {
+                Err(AskError::DeadLetter { group, id, message: message.to_string() })
+            }
+            Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
+            None => Err(AskError::Timeout { group, id, timeout }),
+        }
+    }
+
+    /// The group of a service, if it reads the topic.
+    async fn find_reader(
+        &self,
+        service: &str,
+        topic: &TopicName,
+    ) -> Result<Option<GroupName>, PublishError> {
+        let Ok(service) = GroupName::new(service) else { return Ok(None) };
+        let began = Instant::now();
+        loop {
+            let group = self.handle.group_of(&service);
+            match self.handle.is_subscribed(&group, topic).await {
+                Ok(true) => return Ok(Some(group)),
+                Ok(false) if SUBSCRIBE_WAIT_MAX <= began.elapsed() => return Ok(None),
+                Err(_) if PUBLISH_TIMEOUT <= began.elapsed() => {
+                    return Err(NodeError::Unavailable.into());
+                }
+                _ => sleep(SUBSCRIBE_CHECK_INTERVAL).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! A bounded table of requests and their answers, which callers share fairly.
+//!
+//! A caller has two queues for each group that it asks: the open requests, and the answered ones. When the table is
+//! full, the largest queue of the largest caller loses its oldest request. So a flood costs only its own answers,
+//! and neither large replies nor a backlog displace the other requests of that caller.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
+use tidings_types::offset::Offset;
+
+use crate::chunked_map::ChunkedMap;
+
+/// Unit tests reach a lower limit in less time.
+pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
+/// The memory of a request without its texts, which is more than its size in a checkpoint.
+const FIXED_BYTES: usize = 160;
+
+/// How a request has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// The handler has succeeded, and has replied with this JSON.
+    Replied(Arc<str>),
+    /// The event was settled without a reply.
+    NoReply,
+    /// The event became a dead letter with this error.
+    DeadLetter(Arc<str>),
+    /// The cluster has no request of this caller for the event. It was forgotten, or somebody else has published it.
+    Unavailable,
+}
+
+pub(crate) type Position = (TopicId, Offset);
+/// The name of a credential.
+type Caller = Option<Arc<str>>;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Request {
+    pub(crate) group: GroupId,
+    pub(crate) caller: Caller,
+    /// Identifies the answers that hold data of a key, also after retention has deleted their events.
+    pub(crate) key_hash: u64,
+    /// `None` while the request is open.
+    pub(crate) answer: Option<Answer>,
+    /// Cluster time at which it was last put into the table.
+    pub(crate) since_ms: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RequestTable {
+    /// Each request with a number that counts up. No topic is empty.
+    topics: BTreeMap<TopicId, ChunkedMap<(Offset, Request)>>,
+    last_number: Offset,
+    /// For each group, the time of the last request that had to make room.
+    pub(crate) evicted_ms: BTreeMap<GroupId, u64>,
+    /// By number, so the oldest request is first.
+    #[serde(skip)]
+    positions: ChunkedMap<Position>,
+    #[serde(skip)]
+    shares: BTreeMap<Caller, Share>,
+    #[serde(skip)]
+    n_bytes: usize,
+}
+
+/// The requests of one caller. No share and no queue is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Share {
+    n_bytes: usize,
+    queues: BTreeMap<(GroupId, bool), Queue>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Queue {
+    n_bytes: usize,
+    numbers: ChunkedMap<()>,
+}
+
+impl Request {
+    const fn queue(&self) -> (GroupId, bool) {
+        (self.group, self.answer.is_some())
+    }
+
+    fn n_bytes(&self) -> usize {
+        let answer_bytes = match &self.answer {
+            Some(Answer::Replied(text) | Answer::DeadLetter(text)) => text.len(),
+            Some(Answer::NoReply | Answer::Unavailable) | None => 0,
+        };
+        FIXED_BYTES + self.caller.as_deref().map_or(0, str::len) + answer_bytes
+    }
+}
+
+impl RequestTable {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.n_bytes == 0
+    }
+
+    pub(crate) fn get(&self, (topic, offset): Position) -> Option<&Request> {
+        self.topics.get(&topic)?.get(offset).map(|(_, request)| request)
+    }
+
+    /// The open requests for a group among these events.
+    pub(crate) fn open_in(
+        &self,
+        group: GroupId,
+        topic: TopicId,
+        offsets: Range<Offset>,
+    ) -> Vec<Offset> {
+        let Some(requests) = self.topics.get(&topic) else { return Vec::new() };
+        let open = requests.range(offsets).filter(|(_, (_, it))| it.queue() == (group, false));
+        open.map(|(offset, _)| offset).collect()
+    }
+
+    /// Removes the oldest request, if it is from before this cluster time.
+    pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<(Position, Request)> {
+        let (_, &position) = self.positions.iter().next()?;
+        self.get(position).filter(|oldest| oldest.since_ms < time_ms)?;
+        Some((position, self.remove(position)?))
+    }
+
+    /// Adds or replaces a request, which becomes the newest one. Other requests may have to make room.
+    pub(crate) fn insert(&mut self, position: Position, request: Request) {
+        self.remove(position);
+        self.last_number = self.last_number.next();
+        self.add_to_index(self.last_number, position, &request);
+        let (topic, offset) = position;
+        self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
+        while BYTES_MAX < self.n_bytes {
+            let evicted = self.evict().expect("a full table has requests");
+            self.evicted_ms.insert(evicted.group, evicted.since_ms);
+        }
+    }
+
+    /// Rebuilds derived fields after decoding. `false`: the decoded requests are invalid.
+    pub(crate) fn restore(&mut self) -> bool {
+        for (topic, requests) in self.topics.clone() {
+            for (offset, (number, request)) in requests.iter() {
+                if self.last_number < *number || self.positions.get(*number).is_some() {
+                    return false;
+                }
+                self.add_to_index(*number, (topic, offset), request);
+            }
+        }
+        self.n_bytes <= BYTES_MAX
+    }
+
+    fn evict(&mut self) -> Option<Request> {
+        let share = self.shares.values().max_by_key(|share| share.n_bytes)?;
+        let queue = share.queues.values().max_by_key(|queue| queue.n_bytes)?;
+        let (number, ()) = queue.numbers.iter().next()?;
+        self.remove(*self.positions.get(number)?)
+    }
+
+    fn remove(&mut self, (topic, offset): Position) -> Option<Request> {
+        let requests = self.topics.get_mut(&topic)?;
+        let (number, request) = requests.remove(offset)?;
+        if requests.len() == 0 {
+            self.topics.remove(&topic);
+        }
+        self.remove_from_index(number, &request);
+        Some(request)
+    }
+
+    fn add_to_index(&mut self, number: Offset, position: Position, request: &Request) {
+        let share = self.shares.entry(request.caller.clone()).or_default();
+        let queue = share.queues.entry(request.queue()).or_default();
+        self.positions.insert(number, position);
+        queue.numbers.insert(number, ());
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
+            *total += request.n_bytes();
+        }
+    }
+
+    fn remove_from_index(&mut self, number: Offset, request: &Request) {
+        let share = self.shares.get_mut(&request.caller).expect("every request has its share");
+        let queue = share.queues.get_mut(&request.queue()).expect("every request has its queue");
+        self.positions.remove(number);
+        queue.numbers.remove(number);
+        for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
+            *total -= request.n_bytes();
+        }
+        if queue.n_bytes == 0 {
+            share.queues.remove(&request.queue());
+        }
+        if share.n_bytes == 0 {
+            self.shares.remove(&request.caller);
+        }
+    }
+}

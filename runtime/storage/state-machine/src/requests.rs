@@ -1,0 +1,120 @@
+//! The life of a request: an event whose publisher waits for the answer of one group.
+//!
+//! ```text
+//!   appended ──▶ open ──settled──▶ answered ──ANSWER_KEPT_FOR──▶ forgotten
+//! ```
+//!
+//! The first outcome is the answer for good, so a seek or a redrive does not change it. "No reply" is stored like
+//! any other answer, so it is never confused with a reply that is forgotten.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_types::effect::Effect;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::Records;
+use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW};
+use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::Offset;
+use tidings_types::seam::millis;
+
+use crate::request_table::{Answer, Position, Request};
+use crate::state::StateMachine;
+
+/// Old requests that one entry looks at, so that the first entry after a pause does not stop the replica.
+const EXPIRED_PER_ENTRY: usize = 1_024;
+
+impl StateMachine {
+    /// The ids of a group and a topic, if that group reads that topic.
+    pub fn find_subscription(
+        &self,
+        group: &GroupName,
+        topic: &TopicName,
+    ) -> Option<(GroupId, TopicId)> {
+        let (group, topic) = (*self.group_ids.get(group)?, self.topics.id(topic)?);
+        self.groups.get(&group)?.subscriptions.contains_key(&topic).then_some((group, topic))
+    }
+
+    /// The answer of a group to the credential `caller`. `None` while the request is open, or is not appended yet.
+    pub fn answer(
+        &self,
+        group: GroupId,
+        (topic, offset): (TopicId, Offset),
+        caller: Option<&str>,
+    ) -> Option<Answer> {
+        if self.topics.get(topic).is_some_and(|it| it.end <= offset) {
+            return None;
+        }
+        let is_own = |it: &&Request| it.group == group && it.caller.as_deref() == caller;
+        let Some(request) = self.requests.get((topic, offset)).filter(is_own) else {
+            return Some(Answer::Unavailable);
+        };
+        // A seek or retention can pass over an event.
+        let passed_over = || (!self.will_handle(group, (topic, offset))).then_some(Answer::NoReply);
+        request.answer.clone().or_else(passed_over)
+    }
+
+    /// How long answers are kept at this cluster time, for the groups in which that is less than the
+    /// [`DUPLICATE_WINDOW`].
+    pub fn shortened_reply_windows(&self, now_ms: u64) -> Vec<(GroupName, Duration)> {
+        let shortened = self.requests.evicted_ms.iter().filter_map(|(group, &since_ms)| {
+            let window = Duration::from_millis(now_ms.saturating_sub(since_ms));
+            let group = self.groups.get(group).filter(|_| window < DUPLICATE_WINDOW)?;
+            Some((group.name.clone(), window))
+        });
+        shortened.collect()
+    }
+
+    /// Opens the requests among events that have got the offsets from `first` on.
+    pub(crate) fn open_requests(&mut self, records: &Records, first: Offset) {
+        for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
+            let Some(address) = event.reply_address() else { continue };
+            let Some(&group) = self.group_ids.get(address.group) else { continue };
+            let (caller, key_hash) = (address.caller.map(Arc::from), event.key_hash);
+            let request = Request { group, caller, key_hash, answer: None, since_ms: self.ts_ms };
+            self.requests.insert((records.topic, first.plus(idx.into())), request);
+        }
+    }
+
+    /// Does nothing unless the event is an open request for this group.
+    pub(crate) fn set_answer(&mut self, group: GroupId, position: Position, answer: Answer) {
+        let is_open = |it: &&Request| it.group == group && it.answer.is_none();
+        if let Some(open) = self.requests.get(position).filter(is_open) {
+            let answered = Request { answer: Some(answer), since_ms: self.ts_ms, ..open.clone() };
+            self.requests.insert(position, answered);
+        }
+    }
+
+    /// Ends an entry with these effects: answers the requests that it has settled without a reply, and forgets
+    /// old requests.
+    pub(crate) fn close_requests(&mut self, effects: &[Effect]) {
+        if self.requests.is_empty() {
+            return self.requests.evicted_ms.clear();
+        }
+        for effect in effects {
+            match *effect {
+                Effect::Settled { group, topic, range, .. } => {
+                    let offsets = range.start..range.start.plus(range.len.into());
+                    for offset in self.requests.open_in(group, topic, offsets) {
+                        self.set_answer(group, (topic, offset), Answer::NoReply);
+                    }
+                }
+                Effect::GroupRemoved { group } => _ = self.requests.evicted_ms.remove(&group),
+                _ => {}
+            }
+        }
+        let expired_ms = self.ts_ms.saturating_sub(millis(ANSWER_KEPT_FOR));
+        for _ in 0..EXPIRED_PER_ENTRY {
+            let Some((position, old)) = self.requests.pop_before(expired_ms) else { break };
+            // Its caller may still wait.
+            if old.answer.is_none() && self.will_handle(old.group, position) {
+                self.requests.insert(position, Request { since_ms: self.ts_ms, ..old });
+            }
+        }
+    }
+
+    fn will_handle(&self, group: GroupId, (topic, offset): Position) -> bool {
+        let subscription = self.groups.get(&group).and_then(|it| it.subscriptions.get(&topic));
+        subscription.is_some_and(|it| !it.cursor().is_acked(offset))
+    }
+}

@@ -1,0 +1,145 @@
+//! A request gets one answer, which only its caller can read, and which is kept within bounds.
+
+use bytes::Bytes;
+use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::event::NewEvent;
+use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence};
+use tidings_types::layout::entry::{EntryBuilder, SectionKind};
+use tidings_types::layout::headers::ReplyAddress;
+use tidings_types::layout::records::{RecordsBuilder, only_event, single_event};
+use tidings_types::layout::reply;
+use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW, REPLY_BYTES_MAX};
+use tidings_types::offset::{GroupEpoch, Offset};
+use tidings_types::seam::millis;
+
+use crate::request_table::BYTES_MAX;
+use crate::support_test::{
+    GROUP, TOPIC, ack, add_dead_letter, apply, create_group, event_state, names, redrive,
+    with_events,
+};
+use crate::{Answer, EventState, StateMachine};
+
+const EVENT: NewEvent<'static> =
+    NewEvent { id: "id", kind: "t.v1", key: b"k", time_ms: 1, headers: b"", payload: b"1" };
+
+fn ask(state: &mut StateMachine, caller: &str, ids: &[&str]) {
+    let headers = ReplyAddress { group: "group", caller: Some(caller) }.before(&[]);
+    let mut records = RecordsBuilder::with_capacity(0);
+    for id in ids {
+        records.push_with(&NewEvent { id, headers: &headers, ..EVENT }, DuplicateCheck::Id);
+    }
+    apply(state, SectionKind::Records, &records.finish(TOPIC, ProducerId::NONE, Sequence::new(0)));
+}
+
+fn reply_section(offset: u64, json: &[u8]) -> Bytes {
+    let request = only_event(single_event(TOPIC, &EVENT)).unwrap();
+    reply::section(&request, (TOPIC, Offset::new(offset)), json).unwrap()
+}
+
+fn reply_as(
+    state: &mut StateMachine,
+    (group, epoch): (GroupId, GroupEpoch),
+    offset: u64,
+    json: &[u8],
+) {
+    let emitted = vec![reply_section(offset, json)];
+    let transaction =
+        Transaction { group, topic: TOPIC, offset: Offset::new(offset), epoch, emitted };
+    apply(state, SectionKind::Transaction, &transaction.encode());
+}
+
+fn reply_to(state: &mut StateMachine, offset: u64, json: &str) {
+    reply_as(state, (GROUP, GroupEpoch::FIRST), offset, json.as_bytes());
+}
+
+/// Also checks that a checkpoint restores the table with its indexes.
+fn answer(state: &StateMachine, caller: &str, offset: u64) -> Option<Answer> {
+    assert!(StateMachine::decode(&state.encode()).unwrap() == *state);
+    state.answer(GROUP, (TOPIC, Offset::new(offset)), Some(caller))
+}
+
+fn replied(json: &str) -> Option<Answer> {
+    Some(Answer::Replied(json.into()))
+}
+
+fn pass(state: &mut StateMachine, n_ms: u64) {
+    let data = EntryBuilder::with_capacity(0).finish(NodeId::new(1), state.ts_ms() + n_ms, 0);
+    state.apply(state.applied().next(), &data, &mut Vec::new()).unwrap();
+}
+
+/// The second caller guesses an id, in a batch in which the duplicate shifts the offsets.
+#[test]
+fn only_the_caller_gets_the_answer() {
+    let mut state = with_events(1);
+    ask(&mut state, "web", &["a"]);
+    ask(&mut state, "other", &["b", "a", "c"]);
+    (0..4).for_each(|offset| reply_to(&mut state, offset, &offset.to_string()));
+    let hidden = || Some(Answer::Unavailable);
+    let all = |caller| [0, 1, 2, 3, 4].map(|offset| answer(&state, caller, offset));
+    assert_eq!(all("web"), [hidden(), replied("1"), hidden(), hidden(), None]);
+    assert_eq!(all("other"), [hidden(), hidden(), replied("2"), replied("3"), None]);
+}
+
+/// The replies come from a stale member, from another group, from a publisher, and in invalid bytes.
+#[test]
+fn a_reply_counts_only_with_the_ack_of_the_asked_group() {
+    let mut state = with_events(1);
+    create_group(&mut state, "other", &names("topic", 1)).unwrap();
+    ask(&mut state, "web", &["a"]);
+    reply_as(&mut state, (GROUP, GroupEpoch::FIRST.next()), 1, b"1");
+    reply_as(&mut state, (GroupId::new(2), GroupEpoch::FIRST), 1, b"2");
+    apply(&mut state, SectionKind::Records, &reply_section(1, b"3"));
+    reply_as(&mut state, (GROUP, GroupEpoch::FIRST), 1, b"\xff");
+    assert_eq!(answer(&state, "web", 1), None);
+    ack(&mut state, 0, 2);
+    assert_eq!(answer(&state, "web", 1), Some(Answer::NoReply));
+    assert_eq!(state.topic(TOPIC).unwrap().end, Offset::new(2));
+}
+
+#[test]
+fn a_redrive_does_not_change_the_answer() {
+    let mut state = with_events(1);
+    ask(&mut state, "web", &["a"]);
+    let row = add_dead_letter(&mut state, 1, &single_event(TOPIC, &EVENT)).unwrap();
+    let first = Answer::DeadLetter(row.message.as_str().into());
+    redrive(&mut state, GROUP, &[row]).unwrap();
+    reply_to(&mut state, 1, "1");
+    assert_eq!(event_state(&state, 1), EventState::Settled);
+    assert_eq!(answer(&state, "web", 1), Some(first));
+}
+
+#[test]
+fn an_answer_outlasts_its_id_and_an_open_request_does_not_expire() {
+    let mut state = with_events(1);
+    ask(&mut state, "web", &["a", "b"]);
+    reply_to(&mut state, 1, "1");
+    pass(&mut state, millis(DUPLICATE_WINDOW) + 1);
+    assert_eq!(answer(&state, "web", 1), replied("1"));
+    pass(&mut state, millis(ANSWER_KEPT_FOR));
+    assert_eq!(answer(&state, "web", 1), Some(Answer::Unavailable));
+    reply_to(&mut state, 2, "2");
+    assert_eq!(answer(&state, "web", 2), replied("2"));
+    pass(&mut state, millis(ANSWER_KEPT_FOR) + 1);
+    assert!(state.requests.is_empty());
+}
+
+#[test]
+fn a_flood_costs_only_the_oldest_answers_of_its_caller() {
+    let mut state = with_events(1);
+    ask(&mut state, "web", &["quiet"]);
+    reply_to(&mut state, 1, "1");
+    ask(&mut state, "greedy", &["slow"]);
+    assert_eq!(state.shortened_reply_windows(state.ts_ms()), []);
+    let (large, last) = ("7".repeat(REPLY_BYTES_MAX), (2 * BYTES_MAX / REPLY_BYTES_MAX) as u64);
+    for offset in 3..=last {
+        ask(&mut state, "greedy", &[&offset.to_string()]);
+        reply_to(&mut state, offset, &large);
+    }
+    assert!(state.encode().len() < BYTES_MAX);
+    assert_eq!(answer(&state, "web", 1), replied("1"));
+    assert_eq!(answer(&state, "greedy", 2), None);
+    assert_eq!(answer(&state, "greedy", 3), Some(Answer::Unavailable));
+    assert_eq!(answer(&state, "greedy", last), replied(&large));
+    assert_eq!(state.shortened_reply_windows(state.ts_ms()).len(), 1);
+}
