@@ -114,6 +114,9 @@ pub struct LeasedEventInfo<'a> {
     /// The event becomes a dead letter. An ack can emit events together with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub given_up: Option<GivenUpInfo>,
+    /// The publisher has asked this group for a reply. Absent if it is false; a reply is then dropped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_reply: bool,
     #[serde(flatten)]
     pub event: EventInfo,
 }

@@ -1,4 +1,4 @@
-//! Encodes the events that a consumer emits with an ack, as a Rust handler would emit them.
+//! Encodes the emitted events and the reply of a consumer's ack, as a Rust handler would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde_json::value::RawValue;
 use tidings_api::EmittedEvent;
 use tidings_core::error::PublishError;
+use tidings_core::worker_batches::Delivery;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish::RawPublisher;
 use tidings_node::http_consumers::{Consumer, LeasedEvent};
@@ -17,6 +18,7 @@ use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 
@@ -31,12 +33,37 @@ use crate::problem::Problem;
 pub(crate) struct Emitted {
     /// One section for each topic, and another one for its scheduled events.
     sections: BTreeMap<(TopicName, bool), RecordsBuilder>,
+    /// The section of the reply.
+    reply: Option<Bytes>,
     /// Set by the first event.
     ids: Option<DerivedIds>,
     pub(crate) warnings: BTreeSet<String>,
 }
 
+/// Whether a caller would get the reply of this group. The answer for an event that is given up is its error.
+pub(crate) fn wants_reply(delivery: &Delivery, group: &GroupName) -> bool {
+    delivery.given_up.is_none() && reply::is_wanted(&delivery.event, group.as_str())
+}
+
 impl Emitted {
+    /// Sets the reply, if it is wanted. It must come before the events, whose check of the size includes it.
+    pub(crate) fn reply(
+        &mut self,
+        json: &RawValue,
+        (consumer, request): (&Consumer, &LeasedEvent),
+    ) -> Result<(), Problem> {
+        let LeasedEvent { topic, delivery, .. } = request;
+        if wants_reply(delivery, &consumer.group) {
+            let (position, json) = ((delivery.topic, delivery.offset), json.get().as_bytes());
+            self.reply =
+                Some(reply::section(&delivery.event, position, json).map_err(|error| {
+                    let detail = format!("{topic}@{}: {error}", delivery.offset);
+                    Problem::new(error_codes::BODY_TOO_LARGE, detail)
+                })?);
+        }
+        Ok(())
+    }
+
     /// Adds an event that a consumer emits while it handles `cause`.
     pub(crate) async fn push(
         &mut self,
@@ -102,7 +129,8 @@ impl Emitted {
     }
 
     pub(crate) fn n_bytes(&self) -> usize {
-        self.sections.values().map(RecordsBuilder::n_bytes).sum()
+        let of_events: usize = self.sections.values().map(RecordsBuilder::n_bytes).sum();
+        of_events + self.reply.as_ref().map_or(0, Bytes::len)
     }
 
     /// Finishes the sections, and creates the topics that do not exist. So the whole report must be checked before.
@@ -125,6 +153,7 @@ impl Emitted {
             publisher.add_publisher(topic, group.as_str());
             sealed.push(section.finish(topic, ProducerId::NONE, Sequence::new(0)));
         }
+        sealed.extend(self.reply);
         Ok(sealed)
     }
 }

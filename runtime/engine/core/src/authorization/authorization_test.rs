@@ -289,6 +289,26 @@ fn an_instance_cannot_publish_in_the_name_of_another_group() {
 }
 
 #[test]
+fn an_instance_cannot_ask_in_the_name_of_another_caller() {
+    let own = credential();
+    let is_refused = [Some(own.as_str()), Some("other"), None].map(|caller| {
+        let headers = &headers::ReplyAddress { group: "audit", caller }.before(&[]);
+        let mut builder = RecordsBuilder::with_capacity(0);
+        builder.push(&NewEvent {
+            id: "e",
+            kind: "t.v1",
+            key: b"",
+            time_ms: 0,
+            headers,
+            payload: b"",
+        });
+        let section = builder.finish(ALLOWED, PRODUCER, Sequence::new(0));
+        Cluster::new().refusal(propose(section)).is_some()
+    });
+    assert_eq!(is_refused, [false, true, true]);
+}
+
+#[test]
 fn malformed_sections_do_not_reach_the_log() {
     const KEY_HASH_AT: usize = 4;
     const TIME_AT: usize = 12;

@@ -3,9 +3,7 @@
 use axum::http::header::USER_AGENT;
 use tidings_api::routes::{self, StopClient};
 use tidings_api::{Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo, LeasedStateInfo};
-use tidings_node::http_consumers::{
-    Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent, Plan,
-};
+use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
 use tidings_types::layout::row::Row;
 use tidings_types::seam::millis;
 use tokio::time::sleep;
@@ -13,6 +11,7 @@ use tokio::time::sleep;
 use crate::api::{Api, ApiResult, Call, ok, untyped};
 use crate::caller::{Action, Caller};
 use crate::consumer::{client_id, consumer, terms};
+use crate::emit::wants_reply;
 use crate::forward::Forwardable;
 use crate::limits::{COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS};
 use crate::params::group;
@@ -46,7 +45,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         is_catching_up,
         lease: lease.as_ref().map(|lease| lease.id.to_string()),
         expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
-        events: events.map(|event| describe(event, &consumer.plan)).collect(),
+        events: events.map(|event| describe(event, &consumer)).collect(),
     })?)
 }
 
@@ -89,7 +88,10 @@ async fn wait(
     Ok(granted)
 }
 
-fn describe<'a>(event: &'a LeasedEvent, plan: &Plan) -> LeasedEventInfo<'a> {
+fn describe<'a>(
+    event: &'a LeasedEvent,
+    Consumer { group, plan, .. }: &Consumer,
+) -> LeasedEventInfo<'a> {
     let LeasedEvent { topic, delivery, row, worker, .. } = event;
     let state = |(row, newest): (&Row, u32)| match row.state.is_empty() {
         true => LeasedStateInfo { version: newest, value: None },
@@ -107,6 +109,7 @@ fn describe<'a>(event: &'a LeasedEvent, plan: &Plan) -> LeasedEventInfo<'a> {
             reason: it.reason.as_str().to_owned(),
             error: it.message.clone(),
         }),
+        wants_reply: wants_reply(delivery, group),
         event: EventInfo::new(delivery.offset, &delivery.event),
     }
 }

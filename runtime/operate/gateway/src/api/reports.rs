@@ -104,7 +104,7 @@ fn is_fault_of_handler(problem: &Problem) -> bool {
     problem.status().is_client_error() && !matches!(problem.status().as_u16(), 401 | 429)
 }
 
-/// Checks one outcome, and encodes its emitted events.
+/// Checks one outcome, and encodes its reply and its emitted events.
 async fn check_outcome(
     body: &ReportedOutcome,
     (api, caller): (&Api, &Caller),
@@ -112,6 +112,9 @@ async fn check_outcome(
 ) -> Result<Emitted, Problem> {
     check_fields(body, cause)?;
     let mut emitted = Emitted::default();
+    if let Some(reply) = &body.reply {
+        emitted.reply(reply, cause)?;
+    }
     for (number, event) in (1..).zip(&body.emit) {
         // Thousands of brief checks in a row would hold up the thread.
         consume_budget().await;

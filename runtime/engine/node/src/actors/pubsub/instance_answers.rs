@@ -54,7 +54,7 @@ pub(crate) fn answer(
         Question::Wait(mut wait) => {
             // An instance gets only its own answers, whichever caller it names.
             if let Goal::Answered(_, caller) = &mut wait.goal {
-                *caller = Some(state.instance(instance)?.credential.clone());
+                *caller = Some(state.instance(instance)?.credential.clone()?);
             }
             return Some(Answer::Later(wait));
         }

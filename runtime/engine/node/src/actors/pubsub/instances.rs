@@ -165,7 +165,7 @@ impl PubSubActor {
     fn answer_later(&self, (to, id): (NodeId, u64), wait: Wait, state: &mut State) {
         let shared = Arc::clone(&self.shared);
         let instance = state.process.replica().and_then(|leader| leader.state().instance(to));
-        let credential = instance.map(|instance| &instance.credential);
+        let credential = instance.and_then(|instance| instance.credential.as_ref());
         let Some((credential, link)) = credential.zip(shared.instances.get(to)) else { return };
         let mut held =
             shared.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
