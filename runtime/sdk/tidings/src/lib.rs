@@ -182,6 +182,11 @@ struct Guide;
 #[doc = include_str!("../../../../docs/events.md")]
 struct Events;
 
+/// And the page on replies.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/replies.md")]
+struct Replies;
+
 #[cfg(feature = "http")]
 pub use axum;
 pub use error::{Error, Result};
