@@ -60,6 +60,17 @@ fn only_slow_handlers_have_an_ideal() {
     assert!(idle.contains("1,000 events") && !idle.contains("ideal"), "{idle}");
 }
 
+/// The command fails unless each reply is the next count of its key.
+#[test]
+#[ignore = "acceptance"]
+fn a_request_is_compared_with_a_publish() {
+    let mut ask = relaxed(tidings("bench ask --events 20 --keys 3 -o json"));
+    let result = ask.current_dir(Folder::new().path()).json();
+    assert_eq!(result["events"], 20);
+    let ratio = figure(&result, "p50_us") / figure(&result, "ack_p50_us");
+    assert!((figure(&result, "p50_in_publishes") - ratio).abs() < 0.01, "{result}");
+}
+
 mod slow {
     use super::*;
 

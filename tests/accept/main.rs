@@ -49,6 +49,7 @@ mod monitoring;
 mod openapi;
 mod project;
 mod release;
+mod replies;
 mod resources;
 mod schemas;
 mod startup;

@@ -75,6 +75,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "reminders" => node.service(move || Reminders(handled.clone())),
         "alarms" => node.service(move || Alarms(handled.clone())),
         "profiles" => node.service(|| Profiles).routes(profile_routes),
+        "orders" => node.service(|| tidings_orders::Orders).routes(tidings_orders::routes),
         "hoard" => node.service(|| Hoard).service(|| Profiles).routes(profile_routes),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),

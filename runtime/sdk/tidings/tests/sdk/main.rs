@@ -6,6 +6,7 @@ mod examples;
 mod faults;
 #[cfg(feature = "http")]
 mod node;
+mod replies;
 mod services;
 mod state;
 mod values;

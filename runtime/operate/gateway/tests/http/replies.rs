@@ -1,0 +1,111 @@
+//! A publish with `reply_from` gets the answer of a consumer, at any node, and only for its own credential.
+
+use std::thread;
+
+use serde_json::{Value, json};
+use tidings_gateway::limits::WAITING_REQUESTS_MAX;
+use tidings_types::limits::REPLY_BYTES_MAX;
+use tidings_types::name::CredentialName;
+use tidings_types::share::Share;
+
+use crate::EVENTS;
+use crate::common::{Answer, Served};
+use crate::leases::{LEASE, ONE_EVENT, leased, report, wait_for_group};
+
+const OPERATOR: &str = "content-type: application/json\r\n";
+
+fn create_group(node: &Served) {
+    assert_eq!(node.post("/v1/topics", r#"{"name":"users"}"#).status, 201);
+    assert_eq!(node.post(LEASE, r#"{"topics":["users"],"wait_ms":0}"#).status, 200);
+    wait_for_group(node, "lag", &json!(0));
+}
+
+/// The headers of a new credential that may only publish.
+fn publisher(node: &Served, name: &str) -> String {
+    let create = json!({"name": name, "publish": ["users"]}).to_string();
+    let issued = node.post("/v1/credentials", &create).json();
+    format!("{OPERATOR}authorization: Bearer {}\r\n", issued["secret"].as_str().unwrap())
+}
+
+fn ask(node: &Served, headers: &str, id: Option<&str>, wait_ms: u64) -> Answer {
+    let event = json!({"id": id, "type": "a.v1", "data": 1}).to_string();
+    node.ask("POST", &format!("{EVENTS}?reply_from=mail&wait_ms={wait_ms}"), headers, &event)
+}
+
+fn handle(node: &Served, outcome: Value) -> Answer {
+    let lease = node.post(LEASE, ONE_EVENT);
+    let (path, (offset, _)) = leased(&lease);
+    assert_eq!(lease.json()["events"][0]["wants_reply"], true);
+    node.post(&path, &report(offset, outcome))
+}
+
+#[test]
+fn each_outcome_reaches_the_callers_at_every_node() {
+    let nodes = Served::start_cluster();
+    create_group(&nodes[0]);
+    for (id, outcome, expected) in [
+        ("a", json!({"outcome": "ack", "reply": [7]}), r#""outcome":"replied","reply":[7]}"#),
+        ("b", json!({"outcome": "ack", "reply": null}), r#""outcome":"replied","reply":null}"#),
+        ("c", json!({"outcome": "ack"}), r#""outcome":"no_reply"}"#),
+        ("d", json!({"outcome": "dead_letter", "error": "no"}), r#""dead_letter","error":"no"}"#),
+    ] {
+        thread::scope(|scope| {
+            for node in &nodes {
+                scope.spawn(move || {
+                    let answer = ask(node, OPERATOR, Some(id), 30_000);
+                    assert!(
+                        answer.status == 200 && answer.text().ends_with(expected),
+                        "{}",
+                        answer.text()
+                    );
+                });
+            }
+            assert_eq!(handle(&nodes[0], outcome).status, 200);
+        });
+    }
+}
+
+/// The node has generated the id, and the other callers know it.
+#[test]
+fn a_pending_request_is_answered_only_to_its_credential() {
+    let node = Served::start_in_memory();
+    create_group(&node);
+    let (web, other) = (publisher(&node, "web"), publisher(&node, "other"));
+    let first = ask(&node, &web, None, 0);
+    let pending = first.json();
+    assert_eq!((first.status, &pending["outcome"]), (202, &json!("pending")));
+    handle(&node, json!({"outcome": "ack", "reply": "secret"}));
+    assert_eq!(ask(&node, &web, pending["id"].as_str(), 30_000).json()["reply"], "secret");
+    for stranger in [other.as_str(), OPERATOR] {
+        let answer = ask(&node, stranger, pending["id"].as_str(), 30_000).json();
+        assert_eq!((&answer["outcome"], answer.get("reply")), (&json!("unavailable"), None));
+    }
+}
+
+#[test]
+fn a_refused_request_stores_nothing() {
+    let node = Served::start_in_memory();
+    create_group(&node);
+    let (event, later) =
+        (r#"{"type":"a.v1","data":1}"#, r#"{"type":"a.v1","data":1,"deliver_at":"1m"}"#);
+    for (query, body, code) in [
+        ("reply_from=nobody", event, "T0301"),
+        ("reply_from=mail&wait_ms=30001", event, "T0208"),
+        ("wait_ms=1", event, "T0208"),
+        ("reply_from=mail", later, "T0208"),
+    ] {
+        assert_eq!(node.post(&format!("{EVENTS}?{query}"), body).code(), code, "{query}");
+    }
+    assert_eq!(node.post_lines(&format!("{EVENTS}?reply_from=mail"), event).code(), "T0208");
+    assert_eq!(node.post("/v1/topics", r#"{"name":"unread"}"#).status, 201);
+    assert_eq!(node.post("/v1/topics/unread/events?reply_from=mail", event).code(), "T0301");
+
+    let (shares, greedy) = (node.admin.node().shares(), CredentialName::new("greedy").unwrap());
+    let mut waiting = shares.reservation(&greedy, Share::WaitingRequests, WAITING_REQUESTS_MAX);
+    waiting.grow(WAITING_REQUESTS_MAX / 4).unwrap();
+    assert_eq!(ask(&node, &publisher(&node, "greedy"), None, 0).code(), "T0150");
+    assert_eq!(ask(&node, &publisher(&node, "web"), None, 0).json()["offset"], 0);
+
+    let refused = handle(&node, json!({"outcome": "ack", "reply": "a".repeat(REPLY_BYTES_MAX)}));
+    assert!(refused.text().contains("reply of 65538 bytes exceeds 65536"), "{}", refused.text());
+}

@@ -1,0 +1,235 @@
+//! A request gets the reply of its own handler call, wherever it is sent and whatever fails.
+
+use tidings::prelude::*;
+use tidings::testkit::TestNode;
+use tidings_admin::{NodeInternals, SeekTo};
+use tidings_types::layout::command::Command;
+use tidings_types::limits::REPLY_BYTES_MAX;
+use tidings_types::name::{GroupName, TopicName};
+use tokio::join;
+use tokio::time::{Instant, sleep};
+
+#[derive(Event, Serialize, Deserialize, Clone, Debug)]
+#[event(topic = "draws", type = "ticket.drawn.v1", key = queue)]
+struct Drawn {
+    queue: u64,
+    script: Script,
+}
+
+#[derive(Serialize, Deserialize, Clone, Copy, Debug, PartialEq)]
+enum Script {
+    Reply,
+    Slow,
+    FailOnce,
+    Silent,
+    Skip,
+    Fatal,
+    Text(usize),
+    Ask,
+}
+
+impl Request for Drawn {
+    type Reply = u64;
+}
+
+const fn drawn(script: Script) -> Drawn {
+    Drawn { queue: 1, script }
+}
+
+async fn draw(publisher: &Publisher, script: Script, id: &str) -> Result<u64, AskError> {
+    publisher.ask("tickets", &drawn(script).with_id(id), 60.secs()).await
+}
+
+/// Replies with the next number of the queue.
+struct Tickets;
+
+impl Service for Tickets {
+    const GROUP: &'static str = "tickets";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::drawn)
+    }
+}
+
+impl Stateful for Tickets {
+    type State = u64;
+}
+
+impl Tickets {
+    async fn drawn(&mut self, last: &mut u64, event: Drawn, cx: &mut Cx) -> Handled {
+        *last += 1;
+        if event.script != Script::Silent {
+            cx.reply(*last);
+        }
+        match event.script {
+            Script::Slow => sleep(3.secs()).await,
+            Script::FailOnce if cx.attempt() == 1 => {
+                cx.reply(0);
+                return Err(Failure::retryable("not yet"));
+            }
+            Script::Skip => return Err(Failure::skip("closed")),
+            Script::Fatal => return Err(Failure::fatal("out of paper")),
+            Script::Text(n_bytes) => cx.reply("a".repeat(n_bytes)),
+            Script::Ask => {
+                _ = draw(cx.publisher(), Script::Reply, "inner").await.map_err(Failure::fatal)?
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Has no state, and replies with the number of its calls.
+struct Calls(u64);
+
+impl Service for Calls {
+    const GROUP: &'static str = "calls";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::drawn)
+    }
+}
+
+impl Calls {
+    async fn drawn(&mut self, _: Drawn, cx: &mut Cx) -> Handled {
+        self.0 += 1;
+        cx.reply(self.0);
+        Ok(())
+    }
+}
+
+/// Replies to each item of a batch with its queue.
+struct Echo;
+
+impl Service for Echo {
+    const GROUP: &'static str = "echo";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::drawn)
+    }
+}
+
+impl Echo {
+    async fn drawn(&mut self, batch: Batch<Drawn>, cx: &mut BatchCx) -> Handled {
+        for item in &batch {
+            cx.reply(item.idx(), item.event.queue);
+            if item.event.script == Script::Fatal {
+                cx.fail(item.idx(), Failure::fatal("no"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The clock is virtual, so any timer on the way of a reply would move it.
+#[tokio::test(start_paused = true)]
+async fn concurrent_callers_of_one_key_get_their_own_replies_without_a_timer() {
+    let node = TestNode::start(|| Tickets).await;
+    assert_eq!(node.ask("tickets", drawn(Script::FailOnce)).await, 1);
+    let ask = |id| draw(node.publisher(), Script::Reply, id);
+    assert_eq!(join!(biased; ask("a"), ask("a"), ask("b")), (Ok(2), Ok(2), Ok(3)));
+    let began = Instant::now();
+    assert_eq!(ask("c").await, Ok(4));
+    assert_eq!(node.ask_state::<Tickets>(drawn(Script::Reply)).await, Some(5));
+    assert_eq!(began.elapsed(), 0.secs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_end_without_a_reply_has_its_error() {
+    let node = TestNode::start(|| Tickets).await;
+    let too_large = Script::Text(REPLY_BYTES_MAX);
+    assert_eq!(node.ask_state::<Tickets>(drawn(too_large)).await, Some(1), "nobody has asked");
+    for (script, expected) in [
+        (Script::Silent, "without a reply"),
+        (Script::Skip, "without a reply"),
+        (Script::Fatal, "out of paper"),
+        (Script::Text(1), "cannot be decoded"),
+        (too_large, "reply of 65538 bytes exceeds 65536 bytes"),
+        (Script::Ask, "a handler cannot ask"),
+    ] {
+        let asked = node.publisher().ask("tickets", &drawn(script), 100.millis()).await;
+        assert!(asked.as_ref().is_err_and(|it| it.to_string().contains(expected)), "{asked:?}");
+    }
+    let asked = node.publisher().ask("nobody", &drawn(Script::Reply), 1.secs()).await;
+    assert!(matches!(asked, Err(AskError::NotSubscribed { .. })), "{asked:?}");
+    assert_eq!(node.published::<Drawn>().await.len(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_id_of_a_timeout_fetches_the_reply() {
+    let node = TestNode::start(|| Tickets).await;
+    let asked = node.publisher().ask("tickets", &drawn(Script::Slow), 1.secs()).await;
+    let Err(AskError::Timeout { id, .. }) = asked else { panic!("{asked:?}") };
+    assert_eq!(draw(node.publisher(), Script::Slow, id.as_str()).await, Ok(1));
+    assert_eq!(node.attempts(), 1);
+}
+
+/// Another group handles the same events, and replies too.
+#[tokio::test(start_paused = true)]
+async fn each_item_of_a_batch_has_its_own_answer() {
+    let node = TestNode::builder().service(|| Calls(0)).service(|| Echo).start().await;
+    let ask = async |queue, script| {
+        node.publisher().ask("echo", &Drawn { queue, script }, 9.secs()).await
+    };
+    let answers = join!(ask(7, Script::Reply), ask(8, Script::Fatal), ask(9, Script::Reply));
+    assert!(matches!(answers, (Ok(7), Err(AskError::DeadLetter { .. }), Ok(9))), "{answers:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seek_does_not_change_the_answer() {
+    let node = TestNode::start(|| Calls(0)).await;
+    let ask = |id| node.ask("calls", drawn(Script::Reply).with_id(id));
+    assert_eq!(ask("a").await, 1);
+    let (group, topic) = (GroupName::new("calls").unwrap(), TopicName::new("draws").unwrap());
+    node.admin().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
+    assert_eq!((ask("b").await, ask("a").await), (3, 1));
+}
+
+/// The handler may publish nothing, and the callers may read nothing.
+#[tokio::test(start_paused = true)]
+async fn callers_at_followers_and_instances_outlast_the_leader() {
+    let mut cluster = TestNode::builder().start_cluster(3).await;
+    let own = cluster.create_credential("tickets", &["tickets=draws"], &[]).await;
+    let _tickets =
+        cluster.start_instance(&own, TestNode::builder().service(|| Tickets)).await.unwrap();
+    let start = async |name| {
+        let credential = cluster.create_credential(name, &[], &["draws"]).await;
+        cluster.start_instance(&credential, TestNode::builder()).await.unwrap()
+    };
+    let (web, other) = (start("web").await, start("other").await);
+    let leader = cluster.leader().await;
+    let follower = cluster.node(leader % 3 + 1).publisher().clone();
+    let second = async {
+        sleep(500.millis()).await;
+        draw(&follower, Script::Reply, "b").await
+    };
+    let crash = async {
+        sleep(1.secs()).await;
+        cluster.crash(leader).await;
+    };
+    assert_eq!(join!(draw(web.publisher(), Script::Slow, "a"), second, crash), (Ok(1), Ok(2), ()));
+    assert_eq!(draw(web.publisher(), Script::Slow, "a").await, Ok(1));
+    for id in ["a", "b"] {
+        let guessed = draw(other.publisher(), Script::Reply, id).await;
+        assert!(matches!(guessed, Err(AskError::Unavailable { .. })), "{guessed:?}");
+    }
+}
+
+/// The entry with the reply is purged, so only a checkpoint or a snapshot can have it.
+#[tokio::test(start_paused = true)]
+async fn an_answer_survives_a_restart_and_reaches_a_new_node() {
+    let mut cluster = TestNode::builder().service(|| Tickets).start_cluster(1).await;
+    assert_eq!(cluster.ask("tickets", drawn(Script::Reply).with_id("a")).await, 1);
+    let node = cluster.node(1);
+    node.core().command(Command::Checkpoint).await.unwrap();
+    let index =
+        node.handle().read_state(|state| state.checkpoints().last()).await.unwrap().unwrap();
+    node.core().command(Command::Purge { index }).await.unwrap();
+    sleep(1.secs()).await;
+    cluster.crash(1).await;
+    cluster.restart(1).await;
+    cluster.add_node().await;
+    for node in cluster.running() {
+        assert_eq!(draw(node.publisher(), Script::Reply, "a").await, Ok(1));
+    }
+}

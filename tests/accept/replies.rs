@@ -1,0 +1,140 @@
+//! Requests to the example service `orders`: from the command, and as double clicks while leaders are killed.
+
+use crate::harness::*;
+
+#[test]
+#[ignore = "acceptance"]
+fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
+    let folder = Folder::new();
+    let node = Node::started(relaxed(test_node("orders", folder.path())));
+    node.wait_for_text("group show orders", "order.placed.v1");
+    let order = r#"publish orders {"order_id":"7","cents":1} --key 7 --reply-from orders"#;
+    let place = format!("{order} --type order.placed.v1");
+    assert_contains(&node.command(&place).error(), "orders has settled it without a reply");
+
+    node.run("group pause orders");
+    let cancel = format!("{order} --type order.cancel_requested.v1 --id c-1");
+    eventually(secs(60), || {
+        let error = node.command(&format!("{cancel} --timeout 1s")).exits_with(4).stderr;
+        error
+            .contains("the event is stored, but orders has not answered")
+            .then_some(())
+            .ok_or(error)
+    });
+    node.run("group resume orders");
+    assert_eq!(node.run(&cancel)["reply"]["result"], "accepted");
+    assert_contains(&node.printed(&cancel), r#"{"result":"accepted"}"#);
+}
+
+mod slow {
+    use std::collections::BTreeMap;
+    use std::ops::Range;
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use rustix::process::Signal;
+    use serde_json::{Value, json};
+    use tidings::api::JSON;
+    use tidings_client::Connection;
+
+    use super::*;
+
+    const KILLS: u64 = 10;
+    /// Each order gets one double request: with one id if its number is even, and otherwise with two ids.
+    const ORDERS: u64 = 2_000;
+    const ASK: &str = "/v1/topics/orders/events?reply_from=orders&wait_ms=2000";
+
+    struct Callers {
+        ports: [u16; 3],
+        n_repeats: AtomicU64,
+    }
+
+    /// The id of a request, and whether its reply has accepted the cancellation.
+    type Click = (String, bool);
+
+    impl Callers {
+        /// Repeats the request at the next node until it has an answer, which must be a reply.
+        fn cancel(&self, order: u64, click: u64) -> Click {
+            let id = format!("{order}-{}", click * (order % 2));
+            let data = json!({ "order_id": order.to_string() });
+            let event = json!({ "id": id, "type": "order.cancel_requested.v1", "key": order.to_string(), "data": data });
+            let mut ports = self.ports.into_iter().cycle().skip((order + click) as usize % 3);
+            let answer: Value = eventually(secs(120), || {
+                let mut connection = Connection::local(ports.next().unwrap());
+                match RUNTIME.block_on(connection.post(ASK, JSON, event.to_string())) {
+                    Ok(response) if response.status == 200 => Ok(response.json().unwrap()),
+                    other => {
+                        self.n_repeats.fetch_add(1, Ordering::Relaxed);
+                        Err(other.map(|response| response.body))
+                    }
+                }
+            });
+            assert_eq!(answer["outcome"], "replied", "{answer}");
+            (id, answer["reply"]["result"] == "accepted")
+        }
+
+        /// Sends both requests of each order at once, to two nodes. Halfway, it kills a process.
+        fn click_twice(&self, orders: Range<u64>, victim: u64) -> Vec<(u64, [Click; 2])> {
+            let next = AtomicU64::new(orders.start);
+            let double = |order| {
+                if order == orders.start.midpoint(orders.end) {
+                    signal(victim, Signal::KILL);
+                }
+                (order, meanwhile([0, 1], |click, _| self.cancel(order, click), || {}))
+            };
+            let customer = |(), _: &dyn Fn() -> bool| -> Vec<_> {
+                let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+                taken.take_while(|order| orders.contains(order)).map(double).collect()
+            };
+            meanwhile([(); 8], customer, || {}).concat()
+        }
+    }
+
+    /// For each order, the id of the request whose handler has emitted its cancellation.
+    fn causes(cluster: &Cluster) -> BTreeMap<u64, Value> {
+        let cancelled = cluster.events("order-results");
+        assert_eq!(cancelled.len() as u64, ORDERS);
+        let cause = |event: &Value| {
+            let header =
+                event["headers"].as_array().unwrap().iter().find(|it| it[0] == "causationid");
+            (event["key"].as_str().unwrap().parse().unwrap(), header.unwrap()[1].clone())
+        };
+        cancelled.iter().map(cause).collect()
+    }
+
+    /// The log is the judge: a caller must hear "accepted" exactly if its id has caused the cancellation.
+    #[test]
+    #[ignore = "slow"]
+    fn double_requests_get_no_wrong_answer_while_leaders_are_killed() {
+        let cluster = Cluster::of_test_nodes("orders", &[RELAXED]);
+        cluster.wait_for_text("group show orders", "order.placed.v1");
+        let placed = |id: String| json!({ "type": "order.placed.v1", "key": id, "data": { "order_id": id, "cents": 1 } });
+        cluster.publish_all("orders", (0..ORDERS).map(|order| placed(order.to_string()))).unwrap();
+        let callers = Callers { ports: NODES.map(|node| cluster.port(node)), n_repeats: 0.into() };
+        let mut clicks = Vec::new();
+        for round in 0..KILLS {
+            let (leader, orders) =
+                (cluster.leader(), round * ORDERS / KILLS..(round + 1) * ORDERS / KILLS);
+            clicks.extend(callers.click_twice(orders, cluster.pid(&leader)));
+            cluster.run(&format!("revive {leader}"));
+        }
+        let (causes, n_repeats) = (causes(&cluster), callers.n_repeats.load(Ordering::Relaxed));
+        let all = || clicks.iter().flat_map(|(order, pair)| pair.iter().map(move |it| (order, it)));
+        let n_accepted = all().filter(|(_, (_, is_accepted))| *is_accepted).count();
+        let n_wrong = all()
+            .filter(|(order, (id, is_accepted))| *is_accepted != (causes[*order] == *id))
+            .count();
+
+        // All nodes forget whatever they have only in memory.
+        cluster.run("down");
+        cluster.run("up");
+        let n_changed =
+            clicks.iter().filter(|(order, pair)| callers.cancel(*order, 1) != pair[1]).count();
+        println!(
+            "{ORDERS} double requests, half with one id and half with two; {KILLS} leaders killed; {n_repeats} \
+             requests repeated; {n_accepted} accepted; {} rejected; {n_wrong} wrong; {n_changed} changed by a restart",
+            all().count() - n_accepted,
+        );
+        assert_eq!((n_accepted as u64, n_wrong, n_changed), (ORDERS / 2 * 3, 0, 0));
+        assert!(KILLS <= n_repeats, "the kills have met no request");
+    }
+}
