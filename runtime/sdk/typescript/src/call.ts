@@ -1,0 +1,181 @@
+// One call of a handler, from decoding its events to their outcomes.
+
+import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
+import { DataError, Fatal, RetryIn, Skip, describe } from "./errors.js";
+import { copy } from "./json.js";
+import type { Handler, Plan } from "./plan.js";
+import type { LeasedEvent, Outcome, StoredState } from "./protocol.js";
+import { type Schema, decode } from "./schema.js";
+import { monotonicMs } from "./time.js";
+import { inSpan, isTracing } from "./tracing.js";
+
+export const RELEASE: Outcome = { outcome: "release" };
+
+export class Call implements CallView {
+  readonly startedAt = monotonicMs();
+  hasReturned = false;
+  /** The events that the handler gets. */
+  readonly #deliveries: Delivery[] = [];
+  /** For each event its delivery, or its outcome if it does not reach the handler. */
+  readonly #parts: (Delivery | Outcome)[] = [];
+  #stateBefore: Required<StoredState> | undefined;
+  #controller: AbortController | undefined;
+
+  constructor(
+    private readonly host: Host & { readonly plan: Plan },
+    readonly handler: Handler,
+    readonly events: readonly LeasedEvent[],
+  ) {}
+
+  /** Created on demand, because it costs more than a small handler. */
+  get signal(): AbortSignal {
+    return (this.#controller ??= new AbortController()).signal;
+  }
+
+  get nEvents(): number {
+    return this.#deliveries.length;
+  }
+
+  get replySchema(): Schema | undefined {
+    return this.handler.type?.reply;
+  }
+
+  get deadline(): number {
+    return this.startedAt + this.handler.timeoutMs;
+  }
+
+  /** Gives an outcome for each event, and never fails. A synchronous handler needs no promise. */
+  start(stored: StoredState | undefined): Outcome[] | Promise<Outcome[]> {
+    this.#decodeAll(stored);
+    const first = this.#deliveries[0];
+    if (!first) return this.#finish();
+    let pending;
+    try {
+      pending = isTracing()
+        ? inSpan(this.host.group, first.event, () => this.#invoke(first, 0))
+        : this.#invoke(first, 0);
+    } catch (error) {
+      return this.#finish({ error });
+    }
+    if (!isPromiseLike(pending)) return this.#finish();
+    return Promise.resolve(pending).then(
+      () => this.#finish(),
+      (error: unknown) => this.#finish({ error }),
+    );
+  }
+
+  /** Tells the handler to end. Its result no longer counts. */
+  cancel(reason: DOMException): void {
+    (this.#controller ??= new AbortController()).abort(reason);
+  }
+
+  /** Cancels the handler, and gives the outcomes in its place. */
+  timeOut(): Outcome[] {
+    const error = `the handler has exceeded its timeout of ${this.handler.timeoutMs} ms`;
+    this.cancel(new DOMException(error, "TimeoutError"));
+    return this.#parts.map((part) =>
+      part instanceof Delivery ? this.#failed(part.event, "timeout", error) : part,
+    );
+  }
+
+  #decodeAll(stored: StoredState | undefined): void {
+    let failedKey: string | undefined;
+    for (const event of this.events) {
+      const part = event.key && event.key === failedKey ? RELEASE : this.#decode(event, stored);
+      this.#parts.push(part);
+      if (part instanceof Delivery) this.#deliveries.push(part);
+      else failedKey = event.key;
+    }
+  }
+
+  #decode(event: LeasedEvent, stored: StoredState | undefined): Delivery | Outcome {
+    const delivery = new Delivery(this.host, this, event);
+    try {
+      delivery.data = dataOf(event, this.handler.type?.data);
+    } catch (error) {
+      return this.#failed(event, "undecodable", describe(error));
+    }
+    const codec = this.host.plan.state;
+    if (!codec || event.given_up) return delivery;
+    try {
+      this.#stateBefore = codec.orInitial(stored);
+      delivery.state = codec.decode(this.#stateBefore);
+      return delivery;
+    } catch (error) {
+      return this.#failed(event, "unreadable_state", describe(error));
+    }
+  }
+
+  /** Runs the hooks from this index on, and the handler inside them. */
+  #invoke(cx: Delivery, hookIndex: number): unknown {
+    const { handle, onDeadLetter, isBatch } = this.handler;
+    if (cx.event.given_up) return onDeadLetter?.(cx.data, cx.event.given_up, cx);
+    const hook = this.host.plan.hooks[hookIndex];
+    if (hook) {
+      return hook(cx, async () => {
+        await this.#invoke(cx, hookIndex + 1);
+      });
+    }
+    if (isBatch) return handle([...this.#deliveries], cx);
+    const result = handle(cx.data, cx);
+    if (!this.replySchema) return result;
+    return isPromiseLike(result)
+      ? Promise.resolve(result).then((value) => cx.reply(value))
+      : cx.reply(result);
+  }
+
+  #finish(thrown?: { error: unknown }): Outcome[] {
+    if (this.#controller?.signal.aborted) return [];
+    this.hasReturned = true;
+    return this.#parts.map((part) => {
+      if (!(part instanceof Delivery)) return part;
+      if (part.failure) return this.#outcomeOf(part.event, part.failure.error, true);
+      return thrown
+        ? this.#outcomeOf(part.event, thrown.error, this.nEvents === 1)
+        : this.#ack(part);
+    });
+  }
+
+  #ack({ event, effects, state }: Delivery): Outcome {
+    const outcome: Outcome = { outcome: "ack", ...effects };
+    if (!this.#stateBefore || effects.delete_state) return outcome;
+    try {
+      const changed = this.host.plan.state?.encodeChange(state, this.#stateBefore);
+      if (changed !== undefined) outcome.state = changed;
+      return outcome;
+    } catch (error) {
+      return this.#failed(event, "dead_letter", `cannot store the state: ${describe(error)}`);
+    }
+  }
+
+  /** The error of a whole batch does not say which event is to blame, so it settles none. */
+  #outcomeOf(event: LeasedEvent, error: unknown, isToBlame: boolean): Outcome {
+    if (error instanceof RetryIn)
+      return { outcome: "retry", error: describe(error), delay_ms: error.delayMs };
+    if (error instanceof Skip && isToBlame) return { outcome: "skip", error: describe(error) };
+    return this.#failed(
+      event,
+      error instanceof Fatal && isToBlame ? "dead_letter" : "retry",
+      error,
+    );
+  }
+
+  #failed(event: LeasedEvent, outcome: Outcome["outcome"], thrown: unknown): Outcome {
+    const error = describe(thrown);
+    const stack = thrown instanceof Error ? thrown.stack : undefined;
+    logOf(this.host, event).warn("the attempt has failed", { outcome, error, stack });
+    return { outcome, error };
+  }
+}
+
+function dataOf({ data, data_base64 }: LeasedEvent, schema: Schema | undefined): unknown {
+  if (data !== null || data_base64 === undefined)
+    return schema ? decode(schema, data, "data") : copy(data);
+  if (schema) throw new DataError("data: the payload is not JSON");
+  return Buffer.from(data_base64, "base64");
+}
+
+/** The queries of many database libraries are no promises, and run only when they are awaited. */
+function isPromiseLike(value: unknown): value is PromiseLike<unknown> {
+  return typeof (value as PromiseLike<unknown> | undefined)?.then === "function";
+}

@@ -1,0 +1,292 @@
+// Publishes events, asks for replies, and reads the state of keys.
+
+import { AskError, RequestError } from "./errors.js";
+import { type EventFields, type EventType, encodeEvent, newEventId } from "./event.js";
+import { type Json, stringify, toJson } from "./json.js";
+import { Permits } from "./permits.js";
+import { type NewEvent, type PublishResponse, route } from "./protocol.js";
+import { Registry } from "./registry.js";
+import { type Input, type Output, type Schema, decode } from "./schema.js";
+import { type ClientOptions, Settings } from "./settings.js";
+import type { StateCodec } from "./state.js";
+import { type Duration, endsWithin, millis, monotonicMs } from "./time.js";
+import { injectTrace } from "./tracing.js";
+import { type Request, Transport } from "./transport.js";
+
+/** An `ask` waits in parts of this length, so that it notices a node that hangs. */
+const ASK_WAIT_MS = 2_000;
+/** The time after the deadline of an `ask` in which the node can still say that the event is stored. */
+const ASK_GRACE_MS = 1_000;
+/** How long a node waits for the event in `after`. */
+const STATE_WAIT_MS = 3_000;
+/** Each request takes a connection, and a node has only so many for one client. */
+const REQUESTS_MAX = 128;
+
+const NO_SUCH_TOPIC = "T0122";
+const NOT_FOUND = "T0301";
+const NOT_YET = "T0310";
+
+/** The options of every call. */
+export interface CallOptions {
+  /** How long the call may take with all its repeats. Default: the `timeout` of the client. */
+  timeout?: Duration | undefined;
+  /** Ends the call early. Its events may be stored all the same. */
+  signal?: AbortSignal | undefined;
+}
+
+export interface PublishOptions extends EventFields, CallOptions {}
+
+/** A stored event. */
+export interface Published {
+  id: string;
+  topic: string;
+  offset: number;
+  /** The topic had this id already, perhaps from a repeat of this call. `offset` belongs to that event. */
+  isDuplicate: boolean;
+}
+
+/** An event that is published later. */
+export interface Scheduled {
+  id: string;
+  time: Date;
+  /** An event with this id was scheduled already. `time` belongs to that event. */
+  isDuplicate: boolean;
+}
+
+/** An event without an {@link EventType}. */
+export interface RawEvent extends EventFields {
+  type: string;
+  key?: string | undefined;
+  data: unknown;
+}
+
+/** The part of a stateful service that is needed to read its state. */
+export interface HasState<State> {
+  readonly group: string;
+  readonly stateCodec: StateCodec<State>;
+}
+
+/** The events of one call, which each of its requests repeats. */
+interface Publication {
+  topic: string;
+  ids: string[];
+  request: Request;
+  deadline: number;
+}
+
+/**
+ * A connection to the cluster. Create one for the whole program; while idle, it keeps no process alive.
+ *
+ * Each event gets an id, and a failed request is repeated at the next node, so that the event is stored once.
+ * All methods reject with a `DataError` for a value that does not match its schema, and with a
+ * `RequestError` if a node refuses or the timeout passes.
+ */
+export class Client {
+  protected readonly transport: Transport;
+  readonly #registry: Registry;
+  readonly #publishes = new Permits(REQUESTS_MAX);
+  /** Apart from the publishes, because the handler that is waited for may have to publish. */
+  readonly #waits = new Permits(REQUESTS_MAX);
+
+  constructor(options: ClientOptions = {}) {
+    this.transport = new Transport(new Settings(options));
+    this.#registry = new Registry(this.transport);
+  }
+
+  /** Publishes an event, and resolves when it is on disk. Calls that overlap have no order. */
+  async publish<Data extends Schema>(
+    type: EventType<Data>,
+    data: Input<Data>,
+    options: PublishOptions = {},
+  ): Promise<Published> {
+    return this.#publishOne(await this.#prepare(type, [encodeEvent(type, data, options)], options));
+  }
+
+  /** Publishes any JSON to any topic. Only the node checks it. */
+  async publishRaw(topic: string, event: RawEvent, options: CallOptions = {}): Promise<Published> {
+    const { type, key, id } = event;
+    const headers = event.headers && Object.entries(event.headers);
+    const encoded = { topic, type, key, id, headers, data: toJson(event.data, "data") };
+    return this.#publishOne(this.#publication(topic, [encoded], options));
+  }
+
+  /** Publishes all events or none, in order. Together they may take 1 MiB. `ids` has an id for each. */
+  async publishAll<Data extends Schema>(
+    type: EventType<Data>,
+    data: readonly Input<Data>[],
+    options: Omit<PublishOptions, "id"> & { ids?: readonly string[] } = {},
+  ): Promise<Published[]> {
+    const { ids, headers } = options;
+    if (ids && ids.length !== data.length)
+      throw new RangeError(`${data.length} events have ${ids.length} ids`);
+    if (data.length === 0) return [];
+    const events = data.map((one, index) => encodeEvent(type, one, { id: ids?.[index], headers }));
+    const publication = await this.#prepare(type, events, options);
+    publication.request.contentType = "application/x-ndjson";
+    const response = await this.#store(publication);
+    return publication.ids.map((id, index) => {
+      const { offset = response.first_offset + index, duplicate = false } =
+        response.events?.[index] ?? {};
+      return { id, topic: type.topic, offset, isDuplicate: duplicate };
+    });
+  }
+
+  /** Stores an event that is published `at` a time or after a `delay`. Restarts neither lose nor repeat it. */
+  async schedule<Data extends Schema>(
+    type: EventType<Data>,
+    data: Input<Data>,
+    options: PublishOptions & ({ at: Date; delay?: never } | { delay: Duration; at?: never }),
+  ): Promise<Scheduled> {
+    const event = encodeEvent(type, data, options);
+    event.deliver_at = options.at ? options.at.toISOString() : `${millis(options.delay)}ms`;
+    const publication = await this.#prepare(type, [event], options);
+    const { deliver_at, duplicate = false } = await this.#store(publication);
+    return { id: publication.ids[0]!, time: new Date(deliver_at), isDuplicate: duplicate };
+  }
+
+  /**
+   * Publishes an event, and returns the reply of one service once that is committed. A repeat with the same
+   * `id` gets the same reply.
+   *
+   * @throws {AskError} if the event is stored, but became a dead letter or has no reply within the timeout.
+   */
+  async ask<Data extends Schema, Reply extends Schema>(
+    service: string | { readonly group: string },
+    type: EventType<Data, Reply>,
+    data: Input<Data>,
+    options: PublishOptions = {},
+  ): Promise<Output<Reply>> {
+    if (!type.reply) throw new TypeError(`${type.type} declares no reply`);
+    const group = typeof service === "string" ? service : service.group;
+    const publication = await this.#prepare(type, [encodeEvent(type, data, options)], options);
+    const { outcome, reply = null, error } = await this.#waitForReply(group, publication);
+    if (outcome === "replied") return decode(type.reply, reply, "reply");
+    const reasons: Record<string, string> = {
+      pending: "has not replied in time; ask again with this id to wait longer",
+      no_reply: "has settled it without a reply",
+      dead_letter: `has made it a dead letter: ${error}`,
+    };
+    const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;
+    const id = publication.ids[0]!;
+    throw new AskError(`event ${id} is stored, but ${group} ${reason}`, outcome, id);
+  }
+
+  /**
+   * The committed state of a key, or `undefined` if it has none. With `after`, it first waits until the
+   * service has settled that event. For the name of a group in place of its service, the result is plain JSON.
+   */
+  async state<State = Json>(
+    service: string | HasState<State>,
+    key: string,
+    options: CallOptions & { after?: Pick<Published, "topic" | "offset"> } = {},
+  ): Promise<State | undefined> {
+    const { after, signal } = options;
+    const group = typeof service === "string" ? service : service.group;
+    const query = route`?key=${key}` + (after ? route`&after=${after.topic}@${after.offset}` : "");
+    const path = route`/v1/groups/${group}/state` + query;
+    const request: Request = { method: "GET", path, signal, waitMs: after ? STATE_WAIT_MS : 0 };
+    const deadline = this.#deadline(options);
+    for (;;) {
+      try {
+        const { version, state } = await this.#send<{ version: number | null; state: Json }>(
+          request,
+          deadline,
+        );
+        if (version === null) return undefined;
+        return typeof service === "string"
+          ? (state as State)
+          : service.stateCodec.decode({ version, value: state });
+      } catch (error) {
+        if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
+        if (!hasCode(error, NOT_FOUND)) throw error;
+        // A misspelled group has the same code, and must not look like a key without state.
+        await this.#send({ method: "GET", path: route`/v1/groups/${group}`, signal }, deadline);
+        return undefined;
+      }
+    }
+  }
+
+  /** Closes the open connections. A later call opens new ones. */
+  close(): void {
+    this.transport.close();
+  }
+
+  #deadline({ timeout }: CallOptions): number {
+    return monotonicMs() + millis(timeout ?? this.transport.settings.timeoutMs);
+  }
+
+  #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
+    const ids = events.map((event) => (event.id ??= newEventId()));
+    events.forEach(injectTrace);
+    const path = route`/v1/topics/${topic}/events`;
+    const body = events.map(stringify).join("\n");
+    const request: Request = { method: "POST", path, body, signal: options.signal };
+    return { topic, ids, request, deadline: this.#deadline(options) };
+  }
+
+  /** The schema goes first, because its previous version might refuse the events. */
+  async #prepare(type: EventType, events: NewEvent[], options: CallOptions): Promise<Publication> {
+    const publication = this.#publication(type.topic, events, options);
+    const offered = this.#registry.offer(type);
+    if (this.#registry.pending.has(offered))
+      await endsWithin((publication.deadline - monotonicMs()) / 2, offered);
+    return publication;
+  }
+
+  async #publishOne(publication: Publication): Promise<Published> {
+    const { offset, duplicate = false } = await this.#store(publication);
+    return { id: publication.ids[0]!, topic: publication.topic, offset, isDuplicate: duplicate };
+  }
+
+  async #waitForReply(group: string, publication: Publication): Promise<PublishResponse> {
+    const { request, deadline } = publication;
+    let response: PublishResponse | undefined;
+    do {
+      const waitMs = Math.ceil(Math.max(1, Math.min(deadline - monotonicMs(), ASK_WAIT_MS)));
+      const path = request.path + route`?reply_from=${group}&wait_ms=${waitMs}`;
+      try {
+        response = await this.#store({
+          ...publication,
+          request: { ...request, path, waitMs },
+          deadline: deadline + ASK_GRACE_MS,
+        });
+      } catch (error) {
+        // An earlier answer has said that the event is stored, which the caller must learn.
+        if (response && error instanceof RequestError) return response;
+        throw error;
+      }
+    } while (response.outcome === "pending" && monotonicMs() < deadline);
+    return response;
+  }
+
+  async #store({ topic, ids, request, deadline }: Publication): Promise<PublishResponse> {
+    try {
+      const response = await this.#send<PublishResponse>(request, deadline).catch(async (error) => {
+        if (!hasCode(error, NO_SUCH_TOPIC)) throw error;
+        const body = stringify({ name: topic });
+        await this.#send(
+          { method: "POST", path: "/v1/topics", body, signal: request.signal },
+          deadline,
+        );
+        return this.#send<PublishResponse>(request, deadline);
+      });
+      this.transport.warn(response.warnings);
+      return response;
+    } catch (error) {
+      if (error instanceof RequestError) error.eventIds = ids;
+      throw error;
+    }
+  }
+
+  #send<T>(request: Request, deadline: number): Promise<T> {
+    return (request.waitMs ? this.#waits : this.#publishes).with(() => {
+      if (monotonicMs() < deadline) return this.transport.send<T>(request, deadline);
+      const detail = `the timeout has passed before the request was sent; a client sends ${REQUESTS_MAX} at once`;
+      throw new RequestError({ detail, retry: "same" });
+    });
+  }
+}
+
+function hasCode(error: unknown, code: string): boolean {
+  return error instanceof RequestError && error.code === code;
+}

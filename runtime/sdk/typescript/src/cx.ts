@@ -1,0 +1,108 @@
+// The contexts that handlers, hooks and tasks get.
+
+import type { Client } from "./client.js";
+import type { EventFields, EventType } from "./event.js";
+import type { Log } from "./log.js";
+import type { Input, Schema } from "./schema.js";
+import type { Duration } from "./time.js";
+
+/** The context of a task, a resource or a handler of batches. */
+export interface ServiceCx<Resources = {}> {
+  /** The group of the service. For a broadcast service that has joined, it has a suffix. */
+  readonly group: string;
+  /** The values that `resource` has opened, by their names. */
+  readonly resources: Resources;
+  /** Publishes at once, whatever the result of a handler. */
+  readonly client: Client;
+  /**
+   * Aborted when the work should end: in a handler at its timeout or when it has lost its event, and in a
+   * task when the service stops. JavaScript cannot stop a function, so pass it to `fetch` and to queries.
+   */
+  readonly signal: AbortSignal;
+  readonly log: Log;
+  /** The time on which the nodes agree. In a test, `advance` moves it. */
+  now(): Date;
+}
+
+/** The metadata of a delivered event. */
+export interface Metadata {
+  /** It is the same at each attempt, so use it as the idempotency key for external effects. */
+  readonly eventId: string;
+  readonly eventType: string;
+  readonly topic: string;
+  readonly offset: number;
+  /** Empty if the event is unordered. */
+  readonly key: string;
+  /** The number of this call for the event, from 1. */
+  readonly attempt: number;
+  /** A fencing token, which grows whenever a process joins or leaves the group. */
+  readonly fence: number;
+  /** When the event was published. */
+  readonly time: Date;
+  readonly headers: readonly (readonly [name: string, value: string])[];
+  /** The first value of a header. The case of `name` does not matter. */
+  header(name: string): string | undefined;
+}
+
+export interface EmitOptions extends EventFields {
+  /** Publishes the event this much later. Restarts neither lose nor repeat it. */
+  delay?: Duration | undefined;
+}
+
+/** The context of one handler call. */
+export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
+  /**
+   * Publishes an event if, and only if, this call succeeds. It is committed together with the ack.
+   *
+   * @throws {Fatal} if the data does not match its schema.
+   */
+  emit<Data extends Schema>(type: EventType<Data>, data: Input<Data>, options?: EmitOptions): void;
+}
+
+/** The context of a handler of a stateful service. All its changes are committed with the ack, or not at all. */
+export interface StateCx<State, Resources = {}> extends Cx<Resources> {
+  /** The state of this key. Change it in place, or assign a new value. */
+  state: State;
+  /**
+   * Sets or replaces a timer of this key, which can have 16. It takes effect exactly once, and never early.
+   *
+   * @throws {Fatal} if the service has no handler for the name.
+   */
+  setTimer(name: string, delay: Duration): void;
+  /** Cancels a timer of this key, if it is set. That works until its handler starts. */
+  cancelTimer(name: string): void;
+  /** Deletes the state and the timers of this key after a delay. It replaces an earlier expiry. */
+  expireIn(delay: Duration): void;
+  cancelExpiry(): void;
+  /** Deletes the state, whatever the handler does with it, and cancels the timers that are set so far. */
+  deleteState(): void;
+}
+
+/** One event of a batch. Its `emit` counts if this event succeeds. */
+export interface Item<Data, Reply = never> extends Metadata, Pick<Cx, "emit"> {
+  readonly data: Data;
+  /** Fails this event as if its handler had thrown the error. Later events of its key come again. */
+  fail(error: unknown): void;
+  /** Sets the answer for the caller of `ask`. */
+  reply(value: Reply): void;
+}
+
+/** A handler call, as a hook sees it. For a batch, the metadata belongs to its first event. */
+export interface HookCx<Resources = {}> extends Cx<Resources> {
+  /** 1, unless the handler takes batches. */
+  readonly nEvents: number;
+}
+
+/** A timer that is due. */
+export interface Timer {
+  readonly name: string;
+  readonly due: Date;
+}
+
+/** Why an event becomes a dead letter. */
+export interface GivenUp {
+  /** Such as `fatal` or `attempts_exhausted`. */
+  readonly reason: string;
+  /** The text of the last error. */
+  readonly error: string;
+}

@@ -1,0 +1,108 @@
+// The errors that handlers throw, and the errors that the library throws.
+
+import { inspect } from "node:util";
+import { type Duration, millis } from "./time.js";
+
+/** Thrown by a handler: the event becomes a dead letter at once. Any other error retries it. */
+export class Fatal extends Error {
+  override readonly name = "Fatal";
+}
+
+/** Thrown by a handler: the event is settled without a retry or a dead letter, and changes nothing. */
+export class Skip extends Error {
+  override readonly name = "Skip";
+}
+
+/** Thrown by a handler: the event comes again after a delay. This uses no attempt, until the `waitLimit`. */
+export class RetryIn extends Error {
+  override readonly name = "RetryIn";
+  readonly delayMs: number;
+
+  constructor(delay: Duration, message = "the handler has asked to wait", options?: ErrorOptions) {
+    super(message, options);
+    this.delayMs = millis(delay);
+  }
+}
+
+/** The definition of a service contradicts itself or exceeds a limit. */
+export class PlanError extends Error {
+  override readonly name = "PlanError";
+}
+
+/** A value does not match its schema, or JSON cannot hold it. The message names the field. */
+export class DataError extends Error {
+  override readonly name = "DataError";
+}
+
+/** An error response, in the form of RFC 9457. */
+export interface Problem {
+  detail: string;
+  retry: RequestError["retry"];
+  status?: number;
+  code?: string;
+  help?: string;
+  retry_after_ms?: number;
+  errors?: { pointer: string; detail: string }[];
+}
+
+/** A node has refused a request, or no node has answered in time. */
+export class RequestError extends Error {
+  override readonly name = "RequestError";
+  /** The HTTP status, if there was a response. */
+  readonly status: number | undefined;
+  /** The stable code, such as `T0129`, if the response came from a node. */
+  readonly code: string | undefined;
+  /** The wrong fields of an event, such as `#/data/grams`. */
+  readonly errors: readonly { pointer: string; detail: string }[];
+  readonly retryAfterMs: number;
+  /** With `unknown`, the request may have taken effect. With `never`, it will always fail. */
+  retry: "never" | "same" | "after_refresh" | "unknown";
+  /** The ids of the events of a failed publish. Published again with these ids, they are stored once. */
+  eventIds: readonly string[] = [];
+
+  constructor(problem: Problem, options?: ErrorOptions) {
+    super(problem.help ? `${problem.detail} (${problem.help})` : problem.detail, options);
+    this.status = problem.status;
+    this.code = problem.code;
+    this.errors = problem.errors ?? [];
+    this.retryAfterMs = problem.retry_after_ms ?? 0;
+    this.retry = problem.retry;
+  }
+
+  /** Whether the same request may succeed later, or at another node. */
+  get isTransient(): boolean {
+    return this.status === undefined || this.status >= 500 || [408, 429].includes(this.status);
+  }
+}
+
+/** The event of an `ask` is stored, but there is no reply. */
+export class AskError extends Error {
+  override readonly name = "AskError";
+
+  constructor(
+    message: string,
+    /** With `pending`, the time ran out: ask again with `eventId` as the id to wait longer. */
+    readonly outcome: "pending" | "no_reply" | "dead_letter" | "unavailable" | (string & {}),
+    readonly eventId: string,
+  ) {
+    super(message);
+  }
+}
+
+const ERROR_CHARS_MAX = 2_000;
+const CAUSES_MAX = 8;
+
+/** The text that operators see for anything thrown: its message, followed by its causes. */
+export function describe(thrown: unknown): string {
+  let text = messageOf(thrown);
+  for (let depth = 0; depth < CAUSES_MAX && thrown instanceof Error; depth++) {
+    thrown = thrown instanceof AggregateError ? thrown.errors[0] : thrown.cause;
+    if (thrown !== undefined && !text.includes(messageOf(thrown))) text += `: ${messageOf(thrown)}`;
+  }
+  return text.slice(0, ERROR_CHARS_MAX).toWellFormed();
+}
+
+function messageOf(thrown: unknown): string {
+  if (thrown instanceof Error) return String(thrown.message || thrown.name);
+  return typeof thrown === "string" ? thrown : inspect(thrown);
+}

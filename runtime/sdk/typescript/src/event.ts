@@ -1,0 +1,118 @@
+// Event types: a topic, a name, a key and a schema.
+
+import { randomUUID } from "node:crypto";
+import { DataError, PlanError } from "./errors.js";
+import { type Json, isRecord } from "./json.js";
+import type { NewEvent } from "./protocol.js";
+import { type Input, type Output, type Schema, decode, encodeInput } from "./schema.js";
+
+type Key = string | number | bigint;
+
+/** The fields that can be a key. A coerced field has the input type `unknown`, so the output counts too. */
+type KeyField<Data extends Schema> = keyof Input<Data> &
+  (FieldsOf<Input<Data>> | FieldsOf<Output<Data>>);
+type FieldsOf<T> = { [Name in keyof T & string]: T[Name] extends Key ? Name : never }[keyof T &
+  string];
+
+/** The argument of {@link event}. */
+export interface EventOptions<Data extends Schema, Reply extends Schema | undefined> {
+  /** The topic, such as `orders`. It is created when it is first used. */
+  topic: string;
+  /** The name with its version, such as `order.placed.v1`. */
+  type: string;
+  /** The schema of the payload. */
+  data: Data;
+  /**
+   * A field of the payload, or a function of it. Events with the same key are handled in order and share a
+   * state. With `null`, events are handled in any order.
+   */
+  key: NoInfer<KeyField<Data> | ((data: Output<Data>) => Key) | null>;
+  /** The schema of the value that a handler returns to `ask`. */
+  reply?: Reply;
+  /** The JSON Schema to register, or `false` for none. Default: derived from `data`, if its library can. */
+  jsonSchema?: object | false;
+}
+
+/** An event type, which publishers and services share. {@link event} creates it. */
+export interface EventType<
+  Data extends Schema = Schema,
+  Reply extends Schema | undefined = Schema | undefined,
+> {
+  readonly topic: string;
+  readonly type: string;
+  readonly data: Data;
+  readonly key: string | ((data: never) => Key) | null;
+  readonly reply: Reply;
+  readonly jsonSchema?: object | false;
+  /** The same type in another topic. For a handler, that may be a pattern such as `orders.*`. */
+  in(topic: string): EventType<Data, Reply>;
+}
+
+/** The payload that handlers of an event type get: `DataOf<typeof OrderPlaced>`. */
+export type DataOf<E extends EventType> = Output<E["data"]>;
+
+/** The optional parts of a new event. */
+export interface EventFields {
+  /** An id of your own, of 1 to 255 visible ASCII characters. A topic stores it once within ten minutes. */
+  id?: string | undefined;
+  /** At most 16 KiB. */
+  headers?: Readonly<Record<string, string>> | undefined;
+}
+
+/**
+ * Declares an event type.
+ *
+ * ```ts
+ * const SignedUp = event({
+ *   topic: "users",
+ *   type: "user.signed_up.v1",
+ *   key: "userId",
+ *   data: z.object({ userId: z.string(), email: z.email() }),
+ * });
+ * ```
+ */
+export function event<Data extends Schema, Reply extends Schema | undefined = undefined>(
+  options: EventOptions<Data, Reply>,
+): EventType<Data, NoInfer<Reply>> {
+  if (!options.data?.["~standard"]) {
+    throw new PlanError(
+      `the data of ${options.type} needs a Standard Schema, such as z.object({})`,
+    );
+  }
+  const inTopic = (topic: string) => event({ ...options, topic });
+  return Object.freeze({ ...options, in: inTopic }) as EventType<Data, Reply>;
+}
+
+export function encodeEvent(
+  eventType: EventType,
+  input: unknown,
+  { id, headers }: EventFields,
+): NewEvent {
+  const { topic, type } = eventType;
+  const data = encodeInput(eventType.data, input, "data");
+  return {
+    topic,
+    type,
+    data,
+    key: keyOf(eventType, data),
+    id,
+    headers: headers && Object.entries(headers),
+  };
+}
+
+function keyOf({ key, data: schema, type }: EventType, data: Json): string | undefined {
+  if (!key) return undefined;
+  const value =
+    typeof key === "function"
+      ? key(decode(schema, data, "data") as never)
+      : isRecord(data) && data[key];
+  if (typeof value === "string" || typeof value === "bigint" || Number.isSafeInteger(value))
+    return String(value);
+  throw new DataError(`the key of ${type} must be a string or an integer`);
+}
+
+/** A UUIDv7, whose time lets `tidings event ID` find an event of any age. */
+export function newEventId(): string {
+  const time = Date.now().toString(16).padStart(12, "0");
+  return `${time.slice(0, 8)}-${time.slice(8)}-7${randomUUID().slice(15)}`;
+}

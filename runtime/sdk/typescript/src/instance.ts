@@ -1,0 +1,206 @@
+// Starts and stops the services of a process, which operators see as one instance.
+
+import { randomUUID } from "node:crypto";
+import { setMaxListeners } from "node:events";
+import { hostname } from "node:os";
+import { setTimeout } from "node:timers";
+import { Client } from "./client.js";
+import { PlanError, describe } from "./errors.js";
+import { Journal } from "./journal.js";
+import { stringify } from "./json.js";
+import { Member, type Shared } from "./member.js";
+import { route } from "./protocol.js";
+import { Registry } from "./registry.js";
+import type { AnyService } from "./service.js";
+import { type ClientOptions, Settings } from "./settings.js";
+import { type Duration, millis, monotonicMs } from "./time.js";
+import { Transport } from "./transport.js";
+import { Watchdog } from "./watchdog.js";
+
+/** How long a stop tries to tell the cluster of each of its steps. */
+const ANNOUNCE_MS = 1_000;
+/** After a signal, the process ends at most this long after its drain timeout. */
+const EXIT_MS = 2_000;
+const SIGNALS = ["SIGTERM", "SIGINT"] as const;
+
+export interface InstanceOptions extends ClientOptions {
+  /** The version of this program for operators. Default: the version of its package, under `npm start`. */
+  version?: string | undefined;
+  /** How long a stop waits for running handlers. Default: `TIDINGS_NODE__DRAIN_TIMEOUT`, or 10 s. */
+  drainTimeout?: Duration | undefined;
+}
+
+/** Services, and optionally options after them. */
+export type ServicesAnd<Options> = AnyService[] | [...AnyService[], Options];
+
+export function splitArguments<Options extends object>(
+  args: ServicesAnd<Options>,
+): [AnyService[], Partial<Options>] {
+  const last = args.at(-1);
+  return !last || "plan" in last
+    ? [args as AnyService[], {}]
+    : [args.slice(0, -1) as AnyService[], last];
+}
+
+/** Running services. {@link start} creates it. */
+export class Instance implements AsyncDisposable {
+  /** A client with the same options, for example for the routes of a web server. */
+  readonly client: Client;
+  readonly #id = randomUUID();
+  readonly #transport: Transport;
+  readonly #watchdog: Watchdog;
+  readonly #members: Member[];
+  readonly #drainMs: number;
+  readonly #draining = new AbortController();
+  readonly #firstReady = Promise.withResolvers<void>();
+  readonly #stopped = Promise.withResolvers<void>();
+  #failure: { error: unknown } | undefined;
+
+  constructor(services: readonly AnyService[], options: InstanceOptions, isRepeating = false) {
+    const groups = services.map((service) => service.group);
+    const twice = groups.find((group, index) => groups.indexOf(group) !== index);
+    if (twice) throw new PlanError(`two services have the group ${twice}`);
+    if (groups.length === 0) throw new PlanError("there is no service to run");
+
+    const settings = new Settings(options);
+    const version = options.version ?? process.env.npm_package_version;
+    const nWorkers = services.reduce((sum, { plan }) => sum + plan.workers, 0);
+    this.client = new Client(options);
+    this.#drainMs = drainMs(options);
+    this.#transport = new Transport(settings);
+    this.#watchdog = new Watchdog(settings, nWorkers);
+    setMaxListeners(0, this.#draining.signal);
+    const shared: Shared = {
+      identity: {
+        id: this.#id,
+        program: settings.program,
+        version,
+        host: hostname(),
+        pid: process.pid,
+        groups,
+      },
+      client: this.client,
+      transport: this.#transport,
+      registry: new Registry(this.#transport),
+      watchdog: this.#watchdog,
+      isRepeating,
+      draining: this.#draining.signal,
+      onReady: () => this.ready() && this.#firstReady.resolve(),
+    };
+    this.#members = services.map(({ plan }) => new Member(plan, shared));
+    void this.#run();
+  }
+
+  /** For a readiness probe: whether all services have joined their groups, reach a node, and do not stop. */
+  ready(): boolean {
+    return !this.#draining.signal.aborted && this.#members.every((member) => member.isReady);
+  }
+
+  /** Resolves when the instance is ready for the first time. Rejects if it stops before that. */
+  async whenReady(): Promise<void> {
+    const stoppedEarly = this.whenStopped().then(() => {
+      throw new Error("the services have stopped before they were ready");
+    });
+    await Promise.race([this.#firstReady.promise, stoppedEarly]);
+  }
+
+  /**
+   * Resolves after {@link stop}. Rejects if the services have stopped by themselves: the cluster refuses
+   * their credential or their plan, or a failure has outlasted `escalateAfter`.
+   */
+  async whenStopped(): Promise<void> {
+    await this.#stopped.promise;
+    if (this.#failure) throw this.#failure.error;
+  }
+
+  /** Gives unstarted events back, lets running handlers finish, ends the tasks and closes the resources. */
+  stop(): Promise<void> {
+    if (!this.#draining.signal.aborted) {
+      this.#draining.abort();
+      this.#stopped.resolve(this.#drain());
+    }
+    return this.#stopped.promise;
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stop();
+  }
+
+  async #run(): Promise<void> {
+    try {
+      this.#watchdog.start();
+      const journal = await Journal.open();
+      await Promise.all(this.#members.map((member) => member.run(journal)));
+    } catch (error) {
+      this.#transport.settings.logger.error(
+        { error: describe(error) },
+        "the services cannot go on",
+      );
+      this.#failure = { error };
+      await this.stop();
+    }
+  }
+
+  async #drain(): Promise<void> {
+    const deadline = monotonicMs() + this.#drainMs;
+    this.#transport.settings.logger.info({}, "stopping after the running handlers");
+    await Promise.all([
+      this.#announce("draining"),
+      ...this.#members.map((member) => member.drain(deadline)),
+    ]);
+    await this.#announce("stopped");
+    this.#transport.close();
+    await Promise.all([
+      this.#watchdog.stop(),
+      ...this.#members.map((member) => member.supervisor.stop(deadline)),
+    ]);
+  }
+
+  async #announce(state: "draining" | "stopped"): Promise<void> {
+    const path = route`/v1/clients/${this.#id}`;
+    try {
+      await this.#transport.send(
+        { method: "POST", path, body: stringify({ state }) },
+        monotonicMs() + ANNOUNCE_MS,
+      );
+    } catch (error) {
+      this.#transport.settings.logger.debug(
+        { state, error: describe(error) },
+        "cannot announce the stop",
+      );
+    }
+  }
+}
+
+function drainMs({ drainTimeout }: InstanceOptions): number {
+  return millis(drainTimeout ?? (process.env.TIDINGS_NODE__DRAIN_TIMEOUT || "10s"));
+}
+
+/**
+ * Starts services in the background of a program that has its own life cycle, such as a web server. It
+ * returns at once, keeps trying while no node answers, and handles no signal.
+ *
+ * @throws {PlanError} if the services contradict each other or have no handlers.
+ */
+export function start(...args: ServicesAnd<InstanceOptions>): Instance {
+  return new Instance(...splitArguments<InstanceOptions>(args));
+}
+
+/**
+ * Runs services until SIGTERM or SIGINT, and resolves after a graceful stop. The process then ends within the
+ * drain timeout plus 2 s, even if something keeps it alive. It rejects as {@link Instance.whenStopped} does.
+ */
+export async function run(...args: ServicesAnd<InstanceOptions>): Promise<void> {
+  const [services, options] = splitArguments<InstanceOptions>(args);
+  const instance = new Instance(services, options);
+  const stop = () => {
+    setTimeout(() => process.exit(), drainMs(options) + EXIT_MS).unref();
+    void instance.stop();
+  };
+  for (const signal of SIGNALS) process.on(signal, stop);
+  try {
+    await instance.whenStopped();
+  } finally {
+    for (const signal of SIGNALS) process.off(signal, stop);
+  }
+}

@@ -1,0 +1,71 @@
+// Tells `tidings verify` when each handler starts and ends, through the socket in `TIDINGS_LOG__HANDLERS`.
+
+import { once } from "node:events";
+import { type Socket, connect } from "node:net";
+import type { LeasedEvent, Outcome } from "./protocol.js";
+import { monotonicMs } from "./time.js";
+
+/** The exit code of a process whose journal is not read any more: it must not handle events unnoticed. */
+const EXIT_UNREAD = 3;
+
+const ENDINGS: Record<Outcome["outcome"], string> = {
+  ack: "done",
+  skip: "done",
+  retry: "again",
+  timeout: "again",
+  unreadable_state: "again",
+  dead_letter: "dead",
+  undecodable: "dead",
+  release: "void",
+};
+
+export class Journal {
+  static #shared: Promise<Journal> | undefined;
+
+  private constructor(private readonly socket: Socket) {}
+
+  /** The one journal of this process, if it has any. */
+  static open(): Promise<Journal> | undefined {
+    const path = process.env.TIDINGS_LOG__HANDLERS;
+    return path ? (Journal.#shared ??= Journal.#connect(path)) : undefined;
+  }
+
+  static async #connect(path: string): Promise<Journal> {
+    const socket = connect({ path, allowHalfOpen: true });
+    await once(socket, "connect");
+    // A line must have left the process before its handler starts. Node.js has no public way to ensure that.
+    (socket as unknown as { _handle: { setBlocking(is: boolean): void } })._handle.setBlocking(
+      true,
+    );
+    return new Journal(socket.unref());
+  }
+
+  addReplay(group: string): void {
+    this.#write(`replay ${group}`);
+  }
+
+  addHandler(group: string, topic: string, type: string): void {
+    this.#write(`handler ${group} ${topic} ${type}`);
+  }
+
+  start(group: string, worker: number, event: LeasedEvent): void {
+    if (event.given_up) return;
+    this.#write(
+      `start ${place(group, worker, event)} ${event.id.replace(/\s/g, "_")} ${event.attempt} ${event.fence}`,
+    );
+  }
+
+  end(group: string, worker: number, event: LeasedEvent, { outcome }: Outcome): void {
+    if (event.given_up) return;
+    this.#write(`end ${place(group, worker, event)} ${ENDINGS[outcome]}`);
+  }
+
+  #write(line: string): void {
+    this.socket.write(`${line}\n`);
+    if (!this.socket.writable) process.exit(EXIT_UNREAD);
+  }
+}
+
+function place(group: string, worker: number, { topic, offset }: LeasedEvent): string {
+  return `${Math.floor(monotonicMs() * 1e3)} ${group} ${worker} ${topic} ${offset}`;
+}

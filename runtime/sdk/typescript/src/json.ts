@@ -1,0 +1,103 @@
+// JSON that changes no value silently: large integers are `bigint`, and NaN is an error.
+
+import { DataError } from "./errors.js";
+
+/** A value as a reader of JSON gets it. An integer is a `bigint` if a `number` would round it. */
+export type Json = null | boolean | number | bigint | string | Json[] | { [name: string]: Json };
+
+/** The nodes refuse deeper values. */
+const DEPTH_MAX = 127;
+/** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
+const EXPONENT_FROM = 1e21;
+const LONG_NUMBER = /[\s:,[]-?\d{16}/;
+
+const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
+
+/** Parses the body of a response. */
+export function parse(text: string): unknown {
+  return LONG_NUMBER.test(text) ? JSON.parse(text, reviveInteger) : JSON.parse(text);
+}
+
+function reviveInteger(_: string, value: unknown, context?: { source: string }): unknown {
+  const isRounded = typeof value === "number" && !Number.isSafeInteger(value);
+  return isRounded && context && /^-?\d+$/.test(context.source) ? BigInt(context.source) : value;
+}
+
+/** Writes the body of a request. The values of users in it must come from {@link toJson}. */
+export function stringify(body: unknown): string {
+  // Many programs add this method, which would turn our integers into strings.
+  if ("toJSON" in BigInt.prototype) return JSON.stringify(body, writeInteger);
+  try {
+    return JSON.stringify(body);
+  } catch {
+    return JSON.stringify(body, writeInteger);
+  }
+}
+
+function writeInteger(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  return typeof this[name] === "bigint" ? rawJSON(String(this[name])) : value;
+}
+
+/** A copy of a value as its reader will get it. `path` names the value in a {@link DataError}. */
+export function toJson(value: unknown, path: string, depth = 0): Json {
+  switch (typeof value) {
+    case "boolean":
+      return value;
+    case "string":
+      if (value.isWellFormed()) return value;
+      throw new DataError(`${path}: the text has half of a surrogate pair`);
+    case "bigint":
+      return Number.isSafeInteger(Number(value)) ? Number(value) : value;
+    case "number":
+      return checkedNumber(value, path);
+    case "object":
+      return value === null ? null : objectToJson(value, path, depth + 1);
+    default:
+      throw new DataError(`${path}: JSON has no ${typeof value}`);
+  }
+}
+
+function checkedNumber(value: number, path: string): number {
+  if (!Number.isFinite(value)) throw new DataError(`${path}: JSON has no ${value}`);
+  if (Math.abs(value) > Number.MAX_SAFE_INTEGER && Math.abs(value) < EXPONENT_FROM) {
+    throw new DataError(`${path}: ${value} exceeds 2^53 - 1 and may be rounded; use a bigint`);
+  }
+  return value;
+}
+
+function objectToJson(value: object, path: string, depth: number): Json {
+  if (depth > DEPTH_MAX) {
+    throw new DataError(`${path}: the value has a cycle, or more than ${DEPTH_MAX} levels`);
+  }
+  if (Array.isArray(value)) {
+    return Array.from(value, (item, index) => toJson(item, `${path}.${index}`, depth));
+  }
+  if (value instanceof Date && Number.isNaN(value.getTime())) {
+    throw new DataError(`${path}: the date is invalid`);
+  }
+  if ("toJSON" in value && typeof value.toJSON === "function") {
+    return toJson(value.toJSON(), path, depth);
+  }
+  if (!isRecord(value)) throw new DataError(`${path}: JSON has no ${value.constructor.name}`);
+  // Spreading keeps a field with the name `__proto__` an ordinary field.
+  const fields = { ...value };
+  for (const name of Object.keys(fields)) {
+    if (fields[name] === undefined) delete fields[name];
+    else fields[name] = toJson(fields[name], `${path}.${name}`, depth);
+  }
+  return fields as Json;
+}
+
+/** Whether a value consists of its fields, unlike an array, a `Map` or a `Date`. */
+export function isRecord(value: unknown): value is Record<string, unknown> {
+  return Object.prototype.toString.call(value) === "[object Object]";
+}
+
+/** A deep copy. For small values, it is many times as fast as `structuredClone`. */
+export function copy(json: Json): Json {
+  if (typeof json !== "object" || json === null) return json;
+  if (Array.isArray(json)) return json.map(copy);
+  const fields = { ...json };
+  for (const name of Object.keys(fields)) fields[name] = copy(fields[name]!);
+  return fields;
+}

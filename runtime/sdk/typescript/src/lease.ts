@@ -1,0 +1,186 @@
+// One lease: it starts its runs, reports their outcomes, and sends heartbeats.
+
+import { setImmediate } from "node:timers";
+import { RELEASE } from "./call.js";
+import { logOf } from "./delivery.js";
+import { RequestError, describe } from "./errors.js";
+import { stringify } from "./json.js";
+import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from "./protocol.js";
+import type { Registry } from "./registry.js";
+import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
+import { endsWithin, monotonicMs, sleep } from "./time.js";
+import { PATIENCE_MS, type Transport } from "./transport.js";
+import type { Slot, Watchdog } from "./watchdog.js";
+
+const HEARTBEAT_MS = 1_000;
+const REPORT_BYTES_MAX = 1_000_000;
+
+export interface LeaseHost extends RunHost {
+  readonly transport: Transport;
+  readonly registry: Registry;
+  readonly watchdog: Watchdog;
+  remove(lease: Lease): void;
+}
+
+export class Lease implements RunOwner {
+  readonly #path: string;
+  readonly #lengthMs: number;
+  readonly #runs: Run[];
+  readonly #slot: Slot;
+  /** The outcomes that the node has not confirmed yet. */
+  readonly #queue: Finished[] = [];
+  readonly #refusedKeys = new Set<string>();
+  #nUnfinished: number;
+  #reportedAt = monotonicMs();
+  #isReporting = false;
+  #isReportingSingly = false;
+  #hasEnded = false;
+
+  /** The lease has begun at some time after `requestedAt`, so its length is counted from then. */
+  constructor(
+    private readonly host: LeaseHost,
+    response: LeaseResponse,
+    requestedAt: number,
+  ) {
+    this.#path = route`/v1/leases/${response.lease!}`;
+    this.#lengthMs = response.expires_in_ms!;
+    this.#nUnfinished = response.events.length;
+    this.#slot = host.watchdog.watch(this.#path, requestedAt);
+    const runs = Map.groupBy(response.events, (event) => event.run);
+    this.#runs = Array.from(runs.values(), (events) => new Run(host, this, events));
+  }
+
+  /** Starts the runs from this index on. Between handlers that block, the event loop gets a turn. */
+  start(first = 0): void {
+    const startedAt = monotonicMs();
+    // The process was suspended or the answer was late, so another process may soon have these events.
+    if (startedAt - this.#slot.confirmedAt > this.#lengthMs - 2 * HEARTBEAT_MS) return this.drain();
+    for (let index = first; index < this.#runs.length; index++) {
+      if (monotonicMs() - startedAt >= RUN_MS_MAX)
+        return void setImmediate(() => this.start(index));
+      this.#runs[index]!.start();
+    }
+  }
+
+  tick(now: number): void {
+    if (now - this.#slot.confirmedAt >= this.#lengthMs) {
+      return this.cancel(`no node has confirmed the lease for ${this.#lengthMs} ms`);
+    }
+    for (const run of this.#runs) run.tick(now);
+    if (now - this.#reportedAt >= HEARTBEAT_MS) void this.#flush();
+  }
+
+  /** Gives all unstarted events back. */
+  drain(): void {
+    for (const run of this.#runs) run.releaseRest();
+  }
+
+  cancel(reason: string): void {
+    if (this.#hasEnded) return;
+    this.#end();
+    this.host.logger.warn(
+      { group: this.host.group, reason },
+      "a lease has ended early, so its open events will come again",
+    );
+    for (const run of this.#runs) run.cancel(new DOMException(reason, "AbortError"));
+  }
+
+  holdUntil(deadline: number): void {
+    this.#slot.holdUntil(deadline);
+  }
+
+  report(finished: Finished[]): void {
+    const isFirst = this.#queue.length === 0;
+    this.#queue.push(...finished);
+    this.#nUnfinished -= finished.length;
+    if (this.#nUnfinished === 0) void this.#flush();
+    // Other runs may end in this turn of the event loop, and then share the report.
+    else if (isFirst) setImmediate(() => this.#queue.length > 0 && this.#flush());
+  }
+
+  #end(): void {
+    if (this.#hasEnded) return;
+    this.#hasEnded = true;
+    this.#slot.free();
+    this.host.remove(this);
+  }
+
+  /** Sends reports, one at a time, until the queue is empty. */
+  async #flush(): Promise<void> {
+    if (this.#isReporting || this.#hasEnded) return;
+    this.#isReporting = true;
+    const { transport, registry } = this.host;
+    let nFailures = 0;
+    do {
+      // The previous schema of an emitted type might refuse the event.
+      if (registry.pending.size > 0) await endsWithin(HEARTBEAT_MS, Promise.all(registry.pending));
+      const outcomes = this.#encodeReport();
+      const body = `{"outcomes":[${outcomes.join(",")}]}`;
+      this.#reportedAt = monotonicMs();
+      try {
+        const request = { method: "POST", path: this.#path, body } as const;
+        this.#accepted(outcomes.length, await transport.sendOnce(request, PATIENCE_MS));
+        nFailures = 0;
+      } catch (error) {
+        if (error instanceof RequestError && !error.isTransient)
+          this.#rejected(outcomes.length, error);
+        else await sleep(transport.pauseMs(error, ++nFailures));
+      }
+    } while (!this.#hasEnded && (this.#queue.length > 0 || nFailures > 0));
+    this.#isReporting = false;
+    if (this.#nUnfinished === 0) this.#end();
+  }
+
+  /** The JSON of as many outcomes from the front of the queue as fit into one report. */
+  #encodeReport(): string[] {
+    const outcomes: string[] = [];
+    let nBytes = 0;
+    for (const { event, outcome, durationUs } of this.#queue) {
+      const { topic, offset, key = "" } = event;
+      const isVoid = this.#refusedKeys.has(key);
+      const json = stringify({
+        topic,
+        offset,
+        duration_us: durationUs,
+        ...(isVoid ? RELEASE : outcome),
+      });
+      nBytes += Buffer.byteLength(json);
+      if (outcomes.length > 0 && (nBytes > REPORT_BYTES_MAX || this.#isReportingSingly)) break;
+      outcomes.push(json);
+    }
+    return outcomes;
+  }
+
+  #accepted(nOutcomes: number, { warnings, refused = [] }: ReportResponse): void {
+    if (this.#hasEnded) return;
+    this.#slot.confirm(this.#reportedAt);
+    this.host.transport.warn(warnings);
+    for (const { event, outcome } of this.#queue.splice(0, nOutcomes)) {
+      const refusal = refused.find(
+        ({ topic, offset }) => topic === event.topic && offset === event.offset,
+      );
+      if (refusal) this.#logRefusal(event, refusal.detail);
+      // The later events of the key have built on a state that was not stored.
+      if (event.key && (refusal || outcome.outcome === "retry")) this.#refusedKeys.add(event.key);
+    }
+  }
+
+  /** Finds the outcome for which the node has rejected a whole report, and makes it a failed attempt. */
+  #rejected(nOutcomes: number, error: RequestError): void {
+    const [first] = this.#queue;
+    if (error.status === 410 || error.status === 401 || nOutcomes === 0 || !first) {
+      this.cancel(error.message);
+    } else if (nOutcomes > 1) {
+      this.#isReportingSingly = true;
+    } else if (first.outcome.outcome === "ack" || first.outcome.delay_ms !== undefined) {
+      this.#logRefusal(first.event, error.message);
+      first.outcome = { outcome: "retry", error: describe(error) };
+    } else {
+      this.cancel(error.message);
+    }
+  }
+
+  #logRefusal(event: LeasedEvent, error: string): void {
+    logOf(this.host, event).warn("the node has refused the result of the handler", { error });
+  }
+}

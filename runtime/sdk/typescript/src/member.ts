@@ -1,0 +1,216 @@
+// A service as a member of its group: it keeps one lease request waiting, and looks after its leases.
+
+import { clearInterval, setInterval } from "node:timers";
+import type { Client } from "./client.js";
+import { RequestError, describe } from "./errors.js";
+import type { EventType } from "./event.js";
+import type { Journal } from "./journal.js";
+import { stringify } from "./json.js";
+import { Lease, type LeaseHost } from "./lease.js";
+import type { Logger } from "./log.js";
+import { LEASE_EVENTS_MAX, type Plan } from "./plan.js";
+import { type LeaseResponse, route } from "./protocol.js";
+import type { Registry } from "./registry.js";
+import { Supervisor } from "./supervisor.js";
+import { endsWithin, monotonicMs, sleep } from "./time.js";
+import { PATIENCE_MS, type Transport } from "./transport.js";
+import type { Watchdog } from "./watchdog.js";
+
+const LEASE_MS = 10_000;
+/** Short, because only a missing answer reveals a node that hangs. */
+const WAIT_MS = 2_000;
+const CATCH_UP_WAIT_MS = 100;
+/** One timer serves all handlers, and runs only while there are leases. */
+const TICK_MS = 10;
+/** How long a stop waits for the answer to the last lease request. */
+const LAST_ANSWER_MS = 1_000;
+
+/** The parts that the services of one instance share. */
+export interface Shared {
+  readonly identity: object;
+  readonly client: Client;
+  readonly transport: Transport;
+  readonly registry: Registry;
+  readonly watchdog: Watchdog;
+  readonly isRepeating: boolean;
+  readonly draining: AbortSignal;
+  onReady(): void;
+}
+
+export class Member implements LeaseHost {
+  group: string;
+  journal: Journal | undefined;
+  readonly resources = {};
+  readonly client: Client;
+  readonly transport: Transport;
+  readonly registry: Registry;
+  readonly watchdog: Watchdog;
+  readonly logger: Logger;
+  readonly isRepeating: boolean;
+  readonly supervisor: Supervisor;
+  readonly #declared: ReturnType<Plan["seal"]>;
+  readonly #leases = new Set<Lease>();
+  #link: "down" | "catching up" | "up" = "down";
+  #instance: string | undefined;
+  #hasSchemas = false;
+  #lastError: string | undefined;
+  #clockOffsetMs = Date.now() - monotonicMs();
+  #ticker: NodeJS.Timeout | undefined;
+  #polling: Promise<void> | undefined;
+  #onIdle: (() => void) | undefined;
+
+  constructor(
+    readonly plan: Plan,
+    private readonly shared: Shared,
+  ) {
+    this.group = plan.group;
+    this.client = shared.client;
+    this.transport = shared.transport;
+    this.registry = shared.registry;
+    this.watchdog = shared.watchdog;
+    this.logger = shared.transport.settings.logger;
+    this.isRepeating = shared.isRepeating;
+    this.supervisor = new Supervisor(plan, this);
+    this.#declared = plan.seal();
+  }
+
+  get isReady(): boolean {
+    return this.#link === "up" && this.#hasSchemas;
+  }
+
+  now(): Date {
+    return new Date(monotonicMs() + this.#clockOffsetMs);
+  }
+
+  hasTimer(name: string): boolean {
+    return this.plan.timer(name) !== undefined;
+  }
+
+  offerSchema(type: EventType): void {
+    void this.registry.offer(type);
+  }
+
+  remove(lease: Lease): void {
+    this.#leases.delete(lease);
+    if (this.#leases.size === 0) this.#onIdle?.();
+  }
+
+  /** Works until the instance drains. Rejects if the service cannot go on. */
+  async run(journal: Journal | undefined): Promise<void> {
+    this.journal = journal;
+    const { broadcast, from, handlers } = this.#declared;
+    if (broadcast && from !== "latest") journal?.addReplay(this.group);
+    for (const { topic = `tidings.timers.${this.group}`, type = "*" } of handlers) {
+      journal?.addHandler(this.group, topic, type);
+    }
+    await this.supervisor.openResources();
+    const tasks = this.supervisor.runTasks();
+    this.#polling = this.#poll();
+    await Promise.all([tasks, this.#polling]);
+  }
+
+  /** Gives unstarted events back, and lets running handlers finish until the deadline. */
+  async drain(deadline: number): Promise<void> {
+    for (const lease of this.#leases) lease.drain();
+    await endsWithin(LAST_ANSWER_MS, Promise.allSettled([this.#polling]));
+    if (this.#leases.size > 0) {
+      await endsWithin(
+        deadline - monotonicMs(),
+        new Promise<void>((resolve) => (this.#onIdle = resolve)),
+      );
+    }
+    for (const lease of this.#leases)
+      lease.cancel("the process stops, and its drain timeout has passed");
+  }
+
+  async #poll(): Promise<void> {
+    const { draining } = this.shared;
+    const requests = {
+      down: this.#request(0),
+      "catching up": this.#request(CATCH_UP_WAIT_MS),
+      up: this.#request(WAIT_MS),
+    };
+    let nFailures = 0;
+    while (!draining.aborted) {
+      const requestedAt = monotonicMs();
+      let response: LeaseResponse;
+      try {
+        response = await this.transport.sendOnce(requests[this.#link], WAIT_MS + PATIENCE_MS);
+      } catch (error) {
+        if (draining.aborted) return;
+        this.#noteFailure(error);
+        await sleep(this.transport.pauseMs(error, ++nFailures), draining);
+        continue;
+      }
+      nFailures = 0;
+      if (!draining.aborted) this.#noteAnswer(response);
+      if (response.lease) this.#open(new Lease(this, response, requestedAt));
+    }
+  }
+
+  #request(waitMs: number) {
+    const body = stringify({
+      client: this.shared.identity,
+      plan: this.#declared,
+      max_events: LEASE_EVENTS_MAX,
+      wait_ms: waitMs,
+      lease_ms: LEASE_MS,
+    });
+    return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body } as const;
+  }
+
+  /** Throws if waiting cannot help: the credential is invalid, or the cluster has never accepted the plan. */
+  #noteFailure(error: unknown): void {
+    this.#link = "down";
+    if (!(error instanceof RequestError)) throw error;
+    const isRefused = error.code !== undefined && error.retry === "never" && !error.isTransient;
+    if (isRefused && (error.status === 401 || !this.#instance)) throw error;
+    const kind = error.code ?? String(error.status);
+    if (kind !== this.#lastError) {
+      this.logger.warn(
+        { group: this.group, error: describe(error) },
+        "cannot get events; trying again",
+      );
+    }
+    this.#lastError = kind;
+  }
+
+  #noteAnswer({ group, instance, now_ms, is_catching_up }: LeaseResponse): void {
+    const wasReady = this.isReady;
+    this.group = group;
+    this.#clockOffsetMs = now_ms - monotonicMs();
+    if (this.#link === "down" || instance !== this.#instance)
+      this.logger.info({ group, instance }, "the service has joined");
+    if (!this.#instance) void this.#registerSchemas();
+    this.#instance = instance;
+    this.#lastError = undefined;
+    this.#link = is_catching_up ? "catching up" : "up";
+    if (!wasReady) this.shared.onReady();
+  }
+
+  async #registerSchemas(): Promise<void> {
+    const { draining } = this.shared;
+    for (const type of this.plan.types) {
+      while (!(await this.registry.register(type, this.group, draining)))
+        await sleep(WAIT_MS, draining);
+    }
+    this.#hasSchemas = true;
+    this.shared.onReady();
+  }
+
+  #open(lease: Lease): void {
+    this.#leases.add(lease);
+    this.#ticker ??= setInterval(() => this.#tick(), TICK_MS);
+    if (this.shared.draining.aborted) lease.drain();
+    else lease.start();
+  }
+
+  #tick(): void {
+    const now = monotonicMs();
+    this.watchdog.pulse(now);
+    for (const lease of this.#leases) lease.tick(now);
+    if (this.#leases.size > 0) return;
+    clearInterval(this.#ticker);
+    this.#ticker = undefined;
+  }
+}

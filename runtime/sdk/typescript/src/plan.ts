@@ -1,0 +1,206 @@
+// The plan of a service: it finds the handler of an event, and describes the service to the node.
+
+import type { GivenUp, ServiceCx } from "./cx.js";
+import type { Delivery } from "./delivery.js";
+import { PlanError } from "./errors.js";
+import type { EventType } from "./event.js";
+import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./options.js";
+import { type LeasedEvent, TIMER_TYPE, type TimerData } from "./protocol.js";
+import type { StateCodec } from "./state.js";
+import { millis, optionalMillis } from "./time.js";
+
+const WORKERS_DEFAULT = 8;
+const WORKERS_MAX = 1_024;
+const BATCH_SIZE_DEFAULT = 64;
+export const LEASE_EVENTS_MAX = 256;
+export const ANY_TIMER = "*";
+
+/** A handler without its types, which `Service` has checked. */
+export interface Handler {
+  /** Absent for timers and catch-alls, whose data is not validated. */
+  type?: EventType;
+  isBatch?: true;
+  policy: Policy;
+  timeoutMs: number;
+  handle(data: unknown, cx: Delivery): unknown;
+  onDeadLetter?: ((data: unknown, givenUp: GivenUp, cx: Delivery) => unknown) | undefined;
+}
+
+export type NewHandler = Omit<Handler, "timeoutMs">;
+export type Hook = (cx: Delivery, next: () => Promise<void>) => unknown;
+
+export interface Resource {
+  name: string;
+  open(cx: ServiceCx): unknown;
+  close: ((value: unknown) => unknown) | undefined;
+}
+
+export interface Task extends TaskOptions {
+  name: string;
+  run(cx: ServiceCx): unknown;
+}
+
+export class Plan {
+  readonly workers: number;
+  readonly batchSize: number;
+  readonly hooks: Hook[] = [];
+  readonly resources: Resource[] = [];
+  readonly tasks: Task[] = [];
+  /** By type, and then by topic or pattern. */
+  readonly #typed = new Map<string, Map<string, Handler>>();
+  /** By topic or pattern. */
+  readonly #catchAlls = new Map<string, Handler>();
+  readonly #timers = new Map<string, Handler>();
+  #hasStarted = false;
+
+  constructor(
+    readonly group: string,
+    readonly options: StatelessOptions,
+    readonly state: StateCodec | undefined,
+  ) {
+    this.workers = this.#checkedCount("workers", options.workers ?? WORKERS_DEFAULT, WORKERS_MAX);
+    this.batchSize = this.#checkedCount(
+      "batch.size",
+      options.batch?.size ?? BATCH_SIZE_DEFAULT,
+      LEASE_EVENTS_MAX,
+    );
+  }
+
+  get types(): EventType[] {
+    const handlers = [...this.#typed.values()].flatMap((topics) => [...topics.values()]);
+    return handlers.flatMap((handler) => handler.type ?? []);
+  }
+
+  addTyped(type: EventType, handler: NewHandler): void {
+    if (this.options.ignore?.includes(type.type))
+      throw this.#error(`${type.type} is both handled and ignored`);
+    if (handler.isBatch && this.state) throw this.#error("a stateful service cannot take batches");
+    const topics = this.#typed.get(type.type) ?? new Map<string, Handler>();
+    this.#add(topics, type.topic, { ...handler, type });
+    this.#typed.set(type.type, topics);
+  }
+
+  addCatchAll(pattern: string, handler: NewHandler): void {
+    this.#add(this.#catchAlls, pattern, handler);
+  }
+
+  addTimer(name: string, handler: NewHandler): void {
+    if (!this.state) throw this.#error("only a stateful service has timers");
+    this.#add(this.#timers, name, handler);
+  }
+
+  timer(name: string): Handler | undefined {
+    return this.#timers.get(name) ?? this.#timers.get(ANY_TIMER);
+  }
+
+  /** Chooses as the node does: the first handler of the type whose topic matches, or else the first catch-all. */
+  handlerOf({ topic, type, data }: LeasedEvent): Handler | undefined {
+    // Any publisher can give an event the type of timers, but none can publish to their topic.
+    if (topic.startsWith("tidings.timers.")) return this.timer((data as TimerData).name);
+    return firstMatch(this.#typed.get(type), topic) ?? firstMatch(this.#catchAlls, topic);
+  }
+
+  /** The `plan` of a lease request. No handler can be added afterwards. */
+  seal() {
+    if (this.#typed.size + this.#catchAlls.size === 0)
+      throw this.#error("it has no handler for events");
+    this.#hasStarted = true;
+    const {
+      from,
+      ignore,
+      broadcast,
+      propagate,
+      limit,
+      limitPerKeyPrefix: tenants,
+      batch,
+    } = this.options;
+    const handlers: { topic?: string | undefined; type?: string | undefined }[] = [
+      ...[...this.#typed].flatMap(([type, topics]) =>
+        [...topics].map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
+      ),
+      ...[...this.#catchAlls].map(([topic, handler]) => ({ topic, ...this.#rulesOf(handler) })),
+      ...this.#timerRules(),
+    ];
+    return {
+      workers: this.workers,
+      handlers,
+      from,
+      ignore,
+      broadcast,
+      propagate,
+      limit: limit && limitJson(limit),
+      limit_per_key_prefix: tenants && { separator: tenants.separator, ...limitJson(tenants) },
+      batch: batch && { size: batch.size, wait_ms: millis(batch.wait ?? 0) },
+      state_version: this.state?.version,
+    };
+  }
+
+  /** For the node, all timers are one event type. */
+  #timerRules(): { type: string }[] {
+    const timers = [...this.#timers.values()];
+    const on_dead_letter = timers.some((timer) => timer.onDeadLetter);
+    const rules = timers.map((timer) => ({
+      type: TIMER_TYPE,
+      ...this.#rulesOf(timer),
+      on_dead_letter,
+    }));
+    if (new Set(rules.map((rule) => JSON.stringify(rule))).size > 1) {
+      throw this.#error("all its timers need the same retry, waitLimit and onMaxAttempts");
+    }
+    return rules.slice(0, 1);
+  }
+
+  #rulesOf({ policy, isBatch, onDeadLetter }: Handler) {
+    const { retry, waitLimit, onMaxAttempts } = { ...this.options, ...policy };
+    return {
+      retry: retry && retryJson({ ...this.options.retry, ...retry }),
+      wait_limit_ms: optionalMillis(waitLimit),
+      on_max_attempts: onMaxAttempts,
+      on_dead_letter: onDeadLetter && true,
+      batch: isBatch,
+    };
+  }
+
+  #add(handlers: Map<string, Handler>, name: string, handler: NewHandler): void {
+    const subject = handler.type ? `${handler.type.type} in ${name}` : name;
+    if (this.#hasStarted) throw this.#error(`the handler for ${subject} was added after the start`);
+    if (handlers.has(name)) throw this.#error(`${subject} has two handlers`);
+    if (handlers !== this.#timers && firstMatch(handlers, name)) {
+      throw this.#error(
+        `the handler for ${subject} would never run; add it before the wider pattern`,
+      );
+    }
+    const timeoutMs = millis(handler.policy.timeout ?? this.options.timeout ?? "30s");
+    handlers.set(name, { ...handler, timeoutMs });
+  }
+
+  #checkedCount(name: string, count: number, max: number): number {
+    if (Number.isInteger(count) && count >= 1 && count <= max) return count;
+    throw this.#error(`${name} is ${count}; choose 1 to ${max}`);
+  }
+
+  #error(reason: string): PlanError {
+    return new PlanError(`service ${this.group}: ${reason}`);
+  }
+}
+
+function firstMatch(
+  handlers: Map<string, Handler> | undefined,
+  topic: string,
+): Handler | undefined {
+  for (const [pattern, handler] of handlers ?? []) {
+    if (pattern.endsWith("*") ? topic.startsWith(pattern.slice(0, -1)) : topic === pattern)
+      return handler;
+  }
+  return undefined;
+}
+
+/** A default delay gives way to a chosen one, so that `first` never exceeds `last` by default. */
+function retryJson({ first, last, attempts = 20 }: Retry) {
+  const first_ms = optionalMillis(first) ?? Math.min(100, optionalMillis(last) ?? Infinity);
+  return { first_ms, last_ms: optionalMillis(last) ?? Math.max(first_ms, 30_000), attempts };
+}
+
+function limitJson({ concurrency, perSecond }: Limit) {
+  return { concurrency, per_second: perSecond };
+}

@@ -1,0 +1,175 @@
+// A run: the events that one worker handles in order, with the state that passes between them.
+
+import { Call, RELEASE } from "./call.js";
+import { type Host, logOf } from "./delivery.js";
+import type { Journal } from "./journal.js";
+import type { Handler, Plan } from "./plan.js";
+import {
+  type LeasedEvent,
+  type Outcome,
+  type StoredState,
+  TIMER_TYPE,
+  type TimerData,
+} from "./protocol.js";
+import { monotonicMs } from "./time.js";
+
+/** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
+export const RUN_MS_MAX = 20;
+
+export interface RunHost extends Host {
+  readonly plan: Plan;
+  readonly journal: Journal | undefined;
+  readonly isRepeating: boolean;
+}
+
+export interface Finished {
+  event: LeasedEvent;
+  outcome: Outcome;
+  durationUs?: number;
+}
+
+/** The lease, as its runs see it. */
+export interface RunOwner {
+  /** Announces a handler that may block the event loop until this deadline. */
+  holdUntil(deadline: number): void;
+  report(finished: Finished[]): void;
+}
+
+let nRuns = 0;
+
+export class Run {
+  readonly #worker = nRuns++;
+  #startedAt = Infinity;
+  /** The index of the first unstarted event. */
+  #next = 0;
+  #call: Call | undefined;
+  #finished: Finished[] = [];
+  // The events of a key are adjacent, so only the latest key matters.
+  #state: StoredState | undefined;
+  #failedKey: string | undefined;
+
+  constructor(
+    private readonly host: RunHost,
+    private readonly owner: RunOwner,
+    private readonly events: readonly LeasedEvent[],
+  ) {}
+
+  start(): void {
+    this.#startedAt = monotonicMs();
+    this.#advance();
+  }
+
+  /** Enforces the time limits of the run and of its handler. */
+  tick(now: number): void {
+    const call = this.#call;
+    if (!call) return;
+    if (now >= call.deadline) this.#end(call, call.timeOut());
+    if (!this.#call || now - this.#startedAt >= RUN_MS_MAX) this.releaseRest();
+  }
+
+  /** Reports the finished events and gives the unstarted ones back. A running handler goes on. */
+  releaseRest(): void {
+    while (this.#next < this.events.length) {
+      this.#finished.push({ event: this.events[this.#next++]!, outcome: RELEASE });
+    }
+    if (this.#finished.length > 0) this.owner.report(this.#finished.splice(0));
+  }
+
+  /** Ends the run without any further report. */
+  cancel(reason: DOMException): void {
+    const call = this.#call;
+    if (call) {
+      this.#end(
+        call,
+        call.events.map(() => RELEASE),
+      );
+      call.cancel(reason);
+    }
+    this.#next = this.events.length;
+    this.#finished = [];
+  }
+
+  /** Handles events until a handler has to wait or the run ends. */
+  #advance(): void {
+    while (!this.#call) {
+      const event = this.events[this.#next];
+      const isOverdue = this.#next > 0 && monotonicMs() - this.#startedAt >= RUN_MS_MAX;
+      if (!event || isOverdue) return this.releaseRest();
+      const handler = this.host.plan.handlerOf(event);
+      if (!handler || this.#followsFailure(event)) {
+        this.#next += 1;
+        this.#record(event, handler ? RELEASE : this.#withoutHandler(event), 0);
+        continue;
+      }
+      if (event.key !== this.events[this.#next - 1]?.key || event.state) this.#state = event.state;
+      const events = this.#take(handler);
+      for (const started of events)
+        this.host.journal?.start(this.host.group, this.#worker, started);
+      this.#begin(new Call(this.host, handler, events), this.host.isRepeating);
+    }
+  }
+
+  /** Takes the events of the next call. An event that has failed before goes alone. */
+  #take(handler: Handler): LeasedEvent[] {
+    const { plan } = this.host;
+    const first = this.#next++;
+    const fits = (event: LeasedEvent | undefined) =>
+      event?.attempt === 1 && !event.given_up && plan.handlerOf(event) === handler;
+    if (handler.isBatch && fits(this.events[first])) {
+      while (this.#next - first < plan.batchSize && fits(this.events[this.#next])) this.#next += 1;
+    }
+    return this.events.slice(first, this.#next);
+  }
+
+  #begin(call: Call, isDiscarded: boolean): void {
+    this.#call = call;
+    this.owner.holdUntil(call.deadline);
+    const result = call.start(this.#state);
+    if (Array.isArray(result)) return this.#returned(call, result, isDiscarded);
+    void result.then((outcomes) => {
+      this.#returned(call, outcomes, isDiscarded);
+      this.#advance();
+    });
+  }
+
+  #returned(call: Call, outcomes: Outcome[], isDiscarded: boolean): void {
+    if (call !== this.#call) return;
+    if (isDiscarded) this.#begin(new Call(this.host, call.handler, call.events), false);
+    else this.#end(call, outcomes);
+  }
+
+  #end({ events, startedAt }: Call, outcomes: Outcome[]): void {
+    this.#call = undefined;
+    const durationUs = Math.ceil(((monotonicMs() - startedAt) * 1e3) / events.length);
+    events.forEach((event, index) => {
+      const outcome = this.#record(event, outcomes[index]!, durationUs);
+      this.host.journal?.end(this.host.group, this.#worker, event, outcome);
+    });
+  }
+
+  /** Returns the outcome that counts. */
+  #record(event: LeasedEvent, outcome: Outcome, durationUs: number): Outcome {
+    if (this.#followsFailure(event)) outcome = RELEASE;
+    if (outcome.outcome !== "ack" && outcome.outcome !== "skip") this.#failedKey = event.key;
+    if (outcome.delete_state) this.#state = undefined;
+    if (outcome.state !== undefined)
+      this.#state = { version: this.host.plan.state!.version, value: outcome.state };
+    this.#finished.push({ event, outcome, durationUs });
+    return outcome;
+  }
+
+  #followsFailure({ key }: LeasedEvent): boolean {
+    return Boolean(key) && key === this.#failedKey;
+  }
+
+  /** Another version of the service may have set a timer. The retry goes to another process. */
+  #withoutHandler(event: LeasedEvent): Outcome {
+    const name =
+      event.type === TIMER_TYPE
+        ? `the timer "${(event.data as TimerData | null)?.name}"`
+        : event.type;
+    const error = `this process has no handler for ${name}`;
+    logOf(this.host, event).warn(error);
+    return { outcome: "retry", error };
+  }
+}

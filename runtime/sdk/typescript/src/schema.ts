@@ -1,0 +1,111 @@
+// Decodes and encodes values with any library that implements Standard Schema.
+
+import { isDeepStrictEqual } from "node:util";
+import { DataError, describe } from "./errors.js";
+import { type Json, copy, isRecord, toJson } from "./json.js";
+
+/** A synchronous schema of Zod, Valibot, ArkType or another library of https://standardschema.dev. */
+export interface Schema<In = unknown, Out = In> {
+  readonly "~standard": {
+    readonly version: 1;
+    readonly vendor: string;
+    readonly validate: (value: unknown) => Validated<Out> | Promise<Validated<Out>>;
+    readonly types?: { readonly input: In; readonly output: Out } | undefined;
+  };
+}
+
+type Validated<Out> =
+  { readonly value: Out; readonly issues?: undefined } | { readonly issues: readonly Issue[] };
+
+interface Issue {
+  readonly message: string;
+  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+}
+
+/** The values that a schema accepts. You publish and reply with this type. */
+export type Input<S extends Schema> = NonNullable<S["~standard"]["types"]>["input"];
+/** The values after the defaults and transforms of a schema. Handlers get this type. */
+export type Output<S extends Schema> = NonNullable<S["~standard"]["types"]>["output"];
+
+/** Methods beyond the standard, which are used where a library has them. */
+interface Extras {
+  parse?(input: unknown): unknown;
+  encode?(output: unknown): unknown;
+}
+
+const ISSUES_MAX = 8;
+
+/** Validates JSON. The result shares nothing with it. `name` begins the paths in a {@link DataError}. */
+export function decode<S extends Schema>(schema: S, json: Json, name: string): Output<S> {
+  let result;
+  try {
+    result = schema["~standard"].validate(copy(json));
+    if ("then" in result) {
+      result.catch(() => {});
+      // Zod also returns a promise if a transform throws. `parse` reveals that error.
+      (schema as Extras).parse?.(copy(json));
+      throw new Error("it is asynchronous; move such checks into the handler");
+    }
+  } catch (cause) {
+    throw new DataError(`${name}: the schema has failed: ${describe(cause)}`, { cause });
+  }
+  if (!result.issues) return result.value;
+  const issues = [...result.issues].slice(0, ISSUES_MAX).map(({ path = [], message }) => {
+    const keys = [...path].map((step) => String(typeof step === "object" ? step.key : step));
+    return `${[name, ...keys].join(".")}: ${message}`;
+  });
+  throw new DataError(issues.join("; "));
+}
+
+/** Encodes an event or a reply. Defaults are filled in and unknown fields removed, as the schema says. */
+export function encodeInput(schema: Schema, input: unknown, name: string): Json {
+  const json = toJson(input, name);
+  const output = decode(schema, json, name);
+  if (isDeepStrictEqual(output, json)) return json;
+  try {
+    return encodeOutput(schema, output, name);
+  } catch {
+    // A transform has no way back, so only the input gives its reader the same value.
+    return json;
+  }
+}
+
+/** Encodes a decoded value, such as a state, and proves that decoding gives the same value again. */
+export function encodeOutput(schema: Schema, output: unknown, name: string): Json {
+  try {
+    return provenJson(schema, output, output, name);
+  } catch (error) {
+    const input = reverse(schema, output);
+    if (input === undefined) throw error;
+    return provenJson(schema, input, output, name);
+  }
+}
+
+/** The input for an output, if all transforms of the schema are codecs. */
+function reverse(schema: Schema, output: unknown): unknown {
+  try {
+    return (schema as Extras).encode?.(output);
+  } catch {
+    return undefined;
+  }
+}
+
+function provenJson(schema: Schema, input: unknown, output: unknown, name: string): Json {
+  const json = toJson(input, name);
+  checkSame(output, decode(schema, json, name), name);
+  return json;
+}
+
+/** Fields that the schema does not have are not compared, because TypeScript lets any object have them. */
+function checkSame(written: unknown, read: unknown, path: string): void {
+  if (written === read) return;
+  if (Array.isArray(written) && Array.isArray(read) && written.length === read.length) {
+    read.forEach((item, index) => checkSame(written[index], item, `${path}.${index}`));
+  } else if (isRecord(written) && isRecord(read)) {
+    for (const name of Object.keys(read)) checkSame(written[name], read[name], `${path}.${name}`);
+  } else if (!isDeepStrictEqual(written, read)) {
+    throw new DataError(
+      `${path}: the schema would read another value back from JSON; use a codec in place of a transform`,
+    );
+  }
+}

@@ -1,0 +1,199 @@
+// The typed builder of a service.
+
+import type { Cx, GivenUp, HookCx, Item, ServiceCx, StateCx, Timer } from "./cx.js";
+import { PlanError } from "./errors.js";
+import type { EventType } from "./event.js";
+import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
+import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
+import type { TimerData } from "./protocol.js";
+import type { Input, Output, Schema } from "./schema.js";
+import { StateCodec, type StateOptions } from "./state.js";
+
+type Awaitable<T> = T | PromiseLike<T>;
+type IfStateful<State, Then, Else> = [State] extends [never] ? Else : Then;
+type CxOf<State, Resources> = IfStateful<State, StateCx<State, Resources>, Cx<Resources>>;
+
+/** A handler replies on all its paths or on none, because other services may merely observe a request. */
+type EventHandler<Data, Reply, Context> = Reply extends Schema
+  ? | ((data: Data, cx: Context) => Awaitable<Input<Reply>>)
+    | ((data: Data, cx: Context) => Awaitable<void>)
+  : (data: Data, cx: Context) => unknown;
+
+export interface HandlerOptions<Data, Resources = {}> extends Policy {
+  /**
+   * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
+   * are stored with the dead letter. If it fails, the dead letter is stored alone. It gets no state.
+   */
+  onDeadLetter?: (data: Data, givenUp: GivenUp, cx: Cx<Resources>) => unknown;
+}
+
+/** A service with any state and resources. */
+export interface AnyService {
+  readonly group: string;
+  readonly plan: Plan;
+}
+
+/** A consumer group with its handlers. {@link service} creates it. Without state, `State` is `never`. */
+export class Service<State = never, Resources = {}> implements AnyService {
+  readonly group: string;
+  /** For the library's own use. */
+  readonly stateCodec: IfStateful<State, StateCodec<State>, undefined>;
+
+  constructor(
+    /** For the library's own use. */
+    readonly plan: Plan,
+  ) {
+    this.group = plan.group;
+    this.stateCodec = plan.state as typeof this.stateCodec;
+  }
+
+  /**
+   * Adds the handler of an event type. Returning acknowledges the event, and throwing retries it; see
+   * `Fatal`, `Skip` and `RetryIn`. If the type declares a `reply`, the return value is that reply.
+   *
+   * Events with the same key are handled one after the other, and each at least once.
+   */
+  on<Data extends Schema, Reply extends Schema | undefined>(
+    type: EventType<Data, Reply>,
+    handler: NoInfer<EventHandler<Output<Data>, Reply, CxOf<State, Resources>>>,
+    options: HandlerOptions<Output<Data>, Resources> = {},
+  ): this {
+    this.plan.addTyped(type, untyped(handler, options));
+    return this;
+  }
+
+  /**
+   * Adds a handler that takes several events at once, for sinks that commit once per batch. If it throws,
+   * each event is retried alone; `Fatal` and `Skip` apply only to a batch of one. `item.fail` fails one event.
+   */
+  onBatch<Data extends Schema, Reply extends Schema | undefined>(
+    type: EventType<Data, Reply>,
+    handler: IfStateful<
+      State,
+      "a stateful service cannot take batches",
+      (
+        items: Item<Output<Data>, Reply extends Schema ? Input<Reply> : never>[],
+        cx: ServiceCx<Resources>,
+      ) => unknown
+    >,
+    options: HandlerOptions<Output<Data>, Resources> = {},
+  ): this {
+    this.plan.addTyped(type, { ...untyped(handler, options), isBatch: true });
+    return this;
+  }
+
+  /**
+   * Adds a handler for all events of some topics that no other handler takes. `topics` is a name, a pattern
+   * such as `orders.*`, or `*`, and includes later topics. The data is JSON, or a `Buffer` with other bytes.
+   */
+  onAny(
+    topics: string,
+    handler: (data: unknown, cx: CxOf<State, Resources>) => unknown,
+    options: HandlerOptions<unknown, Resources> = {},
+  ): this {
+    this.plan.addCatchAll(topics, untyped(handler, options));
+    return this;
+  }
+
+  /**
+   * Adds the handler of the timers with this name, or with `*` of all other timers. The timers of a service
+   * must agree on `retry`, `waitLimit` and `onMaxAttempts`.
+   */
+  onTimer(
+    name: string,
+    handler: IfStateful<
+      State,
+      (cx: StateCx<State, Resources>, timer: Timer) => unknown,
+      "only a stateful service has timers"
+    >,
+    options: HandlerOptions<Timer, Resources> = {},
+  ): this {
+    const { onDeadLetter } = untyped(handler, options);
+    this.plan.addTimer(name, {
+      policy: options,
+      handle: (data, cx) => (handler as (cx: unknown, timer: Timer) => unknown)(cx, timerOf(data)),
+      onDeadLetter:
+        onDeadLetter && ((data, givenUp, cx) => onDeadLetter(timerOf(data), givenUp, cx)),
+    });
+    return this;
+  }
+
+  /**
+   * Runs a hook around each handler call, for metrics and error reporting. It must await `next()`, and its
+   * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
+   */
+  around(hook: (cx: HookCx<Resources>, next: () => Promise<void>) => PromiseLike<unknown>): this {
+    this.plan.hooks.push(hook as unknown as Hook);
+    return this;
+  }
+
+  /**
+   * Opens a value, such as a connection pool, before the service takes events. Handlers find it in
+   * `cx.resources[name]`. While `open` fails, it is tried again with a delay that doubles up to 10 s.
+   *
+   * After the last handler, resources are closed in reverse order: by `close`, or else as `await using` would.
+   */
+  resource<Name extends string, Value>(
+    name: Name,
+    open: (cx: ServiceCx<Resources>) => Awaitable<Value>,
+    close?: (value: Value) => unknown,
+  ): Service<State, Resources & Record<Name, Value>> {
+    this.plan.resources.push({ name, open, close } as Resource);
+    return this as unknown as Service<State, Resources & Record<Name, Value>>;
+  }
+
+  /**
+   * Runs a task beside the handlers, such as a poller. It restarts with a delay that doubles up to 10 s, and
+   * must end when `cx.signal` is aborted.
+   */
+  task(
+    name: string,
+    run: (cx: ServiceCx<Resources>) => PromiseLike<unknown>,
+    options: TaskOptions = {},
+  ): this {
+    this.plan.tasks.push({ name, run, ...options } as Task);
+    return this;
+  }
+}
+
+/**
+ * Declares a service. All processes with the same `group` share its events.
+ *
+ * ```ts
+ * const welcome = service("welcome").on(SignedUp, (user) => sendMail(user.email));
+ * ```
+ */
+export function service(group: string, options?: StatelessOptions & { state?: never }): Service;
+/**
+ * Declares a service with a state for each key. Each event changes that state exactly once.
+ *
+ * ```ts
+ * const views = service("views", { state: z.int(), initial: () => 0 }).on(Viewed, (_, cx) => {
+ *   cx.state += 1;
+ * });
+ * ```
+ */
+export function service<S extends Schema>(
+  group: string,
+  options: ServiceOptions & StateOptions<S>,
+): Service<Output<S>>;
+export function service(
+  group: string,
+  options: StatelessOptions & Partial<StateOptions> = {},
+): AnyService {
+  if (!options.state !== !options.initial) {
+    throw new PlanError(`service ${group}: state and initial must be given together`);
+  }
+  return new Service(
+    new Plan(group, options, options.state && new StateCodec(options as StateOptions)),
+  );
+}
+
+function untyped(handle: unknown, options: Policy & { onDeadLetter?: unknown }): NewHandler {
+  return { handle, policy: options, onDeadLetter: options.onDeadLetter } as NewHandler;
+}
+
+function timerOf(data: unknown): Timer {
+  const { name, due_ms } = data as TimerData;
+  return { name, due: new Date(due_ms) };
+}

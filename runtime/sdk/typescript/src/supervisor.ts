@@ -1,0 +1,111 @@
+// Opens the resources of a service and runs its tasks, and restarts both after failures.
+
+import type { ServiceCx } from "./cx.js";
+import type { Host } from "./delivery.js";
+import { describe } from "./errors.js";
+import { logWith } from "./log.js";
+import type { Plan, Task } from "./plan.js";
+import { backoffMs, endsWithin, monotonicMs, optionalMillis, sleep } from "./time.js";
+
+const BACKOFF_MS_MAX = 10_000;
+/** A task that has run this long has recovered. */
+const STABLE_MS = 30_000;
+/** The least time that tasks get to end, and resources to close. */
+const STOP_MS_MIN = 500;
+
+export class Supervisor {
+  readonly #stopping = new AbortController();
+  readonly #closers: (() => Promise<void>)[] = [];
+  readonly #cx: ServiceCx;
+  #work: Promise<unknown>[] = [];
+
+  constructor(
+    private readonly plan: Plan,
+    host: Host,
+  ) {
+    this.#cx = {
+      get group() {
+        return host.group;
+      },
+      resources: host.resources,
+      client: host.client,
+      signal: this.#stopping.signal,
+      log: logWith(host.logger, { group: plan.group }),
+      now: () => host.now(),
+    };
+  }
+
+  /** Resolves when all resources are open or the service stops. Rejects to escalate. */
+  async openResources(): Promise<void> {
+    for (const { name, open, close = dispose } of this.plan.resources) {
+      const run = async (cx: ServiceCx) => {
+        const value = await open(cx);
+        Object.assign(cx.resources, { [name]: value });
+        const closeValue = async () => {
+          try {
+            await close(value);
+          } catch (error) {
+            cx.log.error(`cannot close the resource ${name}`, { error: describe(error) });
+          }
+        };
+        if (cx.signal.aborted) await closeValue();
+        else this.#closers.unshift(closeValue);
+      };
+      await this.#supervise("resource", { name, run, restart: "transient" });
+    }
+  }
+
+  /** Resolves when all tasks have ended. Rejects to escalate. */
+  async runTasks(): Promise<void> {
+    this.#work = this.plan.tasks.map((task) => this.#supervise("task", task));
+    await Promise.all(this.#work);
+  }
+
+  async stop(deadline: number): Promise<void> {
+    const restMs = () => Math.max(deadline - monotonicMs(), STOP_MS_MIN);
+    this.#stopping.abort();
+    if (!(await endsWithin(restMs(), Promise.allSettled(this.#work)))) {
+      this.#cx.log.warn("a task still runs; it must end when cx.signal is aborted");
+    }
+    for (const close of this.#closers) {
+      if (!(await endsWithin(restMs(), close())))
+        this.#cx.log.warn("a resource has not closed in time");
+    }
+  }
+
+  async #supervise(
+    kind: "resource" | "task",
+    { name, run, restart = "permanent" }: Task,
+  ): Promise<void> {
+    const { signal, log } = this.#cx;
+    const escalateMs = optionalMillis(this.plan.options.escalateAfter) ?? Infinity;
+    let nRestarts = 0;
+    let failingSince: number | undefined;
+    while (!signal.aborted) {
+      const startedAt = monotonicMs();
+      const [result] = await Promise.allSettled([(async () => run(this.#cx))()]);
+      if (signal.aborted) return;
+      const now = monotonicMs();
+      const hasRecovered = kind === "task" && now - startedAt >= STABLE_MS;
+      if (hasRecovered) nRestarts = 0;
+      if (hasRecovered || result.status === "fulfilled") failingSince = undefined;
+      if (result.status === "rejected") {
+        log.error(`the ${kind} ${name} has failed`, { error: describe(result.reason) });
+        failingSince ??= now;
+        if (now - failingSince >= escalateMs) {
+          throw new Error(`the ${kind} ${name} of ${this.plan.group} keeps failing`, {
+            cause: result.reason,
+          });
+        }
+      }
+      if (restart === "temporary" || (restart === "transient" && result.status === "fulfilled"))
+        return;
+      await sleep(backoffMs(++nRestarts, BACKOFF_MS_MAX), signal);
+    }
+  }
+}
+
+function dispose(value: unknown): unknown {
+  const disposable = value as Partial<AsyncDisposable & Disposable> | undefined;
+  return (disposable?.[Symbol.asyncDispose] ?? disposable?.[Symbol.dispose])?.call(value);
+}

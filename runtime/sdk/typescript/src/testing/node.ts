@@ -1,0 +1,159 @@
+// A real node for one test, with services and a clock that the test moves.
+
+import { Client, type HasState } from "../client.js";
+import { RequestError } from "../errors.js";
+import type { DataOf, EventType } from "../event.js";
+import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
+import { type Json, stringify } from "../json.js";
+import { type Logger, defaultLogger } from "../log.js";
+import { type StoredEvent, route } from "../protocol.js";
+import { decode } from "../schema.js";
+import type { AnyService } from "../service.js";
+import type { ClientOptions } from "../settings.js";
+import { type Duration, endsWithin, millis } from "../time.js";
+import { START_MS, type TestServer, startServer } from "./server.js";
+
+const REQUEST_MS = 120_000;
+
+export interface TestNodeOptions {
+  /**
+   * Calls each handler twice and discards the first outcome, as after a crash before the ack. A handler
+   * whose external effects are not idempotent then fails its test.
+   */
+  repeatEveryEvent?: boolean;
+  /** The `tidings` command. Default: `TIDINGS_BIN`, or else the one on the `PATH`. */
+  binary?: string;
+  /** Default: warnings and errors on standard error. */
+  logger?: Logger;
+}
+
+/** An event that a group has given up. */
+export interface DeadLetter {
+  group: string;
+  topic: string;
+  /** Such as `fatal`, `attempts_exhausted` or `undecodable`. */
+  reason: string;
+  /** The text of the last error. */
+  message: string;
+  attempts: number;
+  event: StoredEvent;
+}
+
+/** A node and a client of it. The methods that read first wait until all due events are settled. */
+export class TestNode extends Client implements AsyncDisposable {
+  /** The address of the HTTP API and the dashboard. */
+  readonly url: string;
+  readonly #server: TestServer;
+  readonly #options: ClientOptions;
+  readonly #isRepeating: boolean;
+  readonly #instances: Instance[] = [];
+
+  constructor(
+    server: TestServer,
+    { logger = defaultLogger("warn"), repeatEveryEvent = false }: TestNodeOptions,
+  ) {
+    // The variables of a real cluster must not reach a test.
+    const options = { server: server.url, token: "", caFile: "", timeout: 30_000, logger };
+    super(options);
+    this.url = server.url;
+    this.#server = server;
+    this.#options = options;
+    this.#isRepeating = repeatEveryEvent;
+  }
+
+  /** Starts services as a further instance, such as a new version, and waits until they are ready. */
+  async start(...services: AnyService[]): Promise<Instance> {
+    const instance = new Instance(services, this.#options, this.#isRepeating);
+    this.#instances.push(instance);
+    if (await endsWithin(START_MS, instance.whenReady())) return instance;
+    throw new Error(`the services are not ready after ${START_MS} ms; their log says why`);
+  }
+
+  /** Moves the clock, and handles each timer, scheduled event and retry on the way. Returns the new time. */
+  async advance(duration: Duration): Promise<Date> {
+    const body = stringify({ ms: millis(duration) });
+    const request = { method: "POST", path: "/v1/test/advance", body } as const;
+    const { now_ms } = await this.transport.sendOnce<{ now_ms: number }>(request, REQUEST_MS);
+    return new Date(now_ms);
+  }
+
+  /** Waits until each event is settled or waits for a later time. */
+  async settle(): Promise<void> {
+    await this.advance(0);
+  }
+
+  /** The data of all published and emitted events of a type, in order. */
+  async published<E extends EventType>({ topic, type, data }: E): Promise<DataOf<E>[]> {
+    await this.settle();
+    const found: DataOf<E>[] = [];
+    for (let from = ""; ;) {
+      const path = route`/v1/topics/${topic}/events?limit=1000` + from;
+      const page = await this.#get<{ events: StoredEvent[]; next: number }>(path).catch((error) => {
+        // A topic is created with its first event.
+        if (!(error instanceof RequestError && error.status === 404)) throw error;
+      });
+      if (!page?.events.length) return found;
+      for (const event of page.events) {
+        if (event.type === type) found.push(decode(data, event.data, "data"));
+      }
+      from = route`&from=${page.next}`;
+    }
+  }
+
+  /** The first 1,000 dead letters of one service, or of all. */
+  async deadLetters(service?: string | AnyService): Promise<DeadLetter[]> {
+    await this.settle();
+    const group = typeof service === "object" ? service.group : service;
+    const path = "/v1/dead?limit=1000" + (group ? route`&group=${group}` : "");
+    return (await this.#get<{ dead_letters: DeadLetter[] }>(path)).dead_letters;
+  }
+
+  override async state<State = Json>(
+    service: string | HasState<State>,
+    key: string,
+    options?: Parameters<Client["state"]>[2],
+  ): Promise<State | undefined> {
+    await this.settle();
+    return super.state(service, key, options);
+  }
+
+  /** Stops the services and the node, which deletes its data. */
+  async stop(): Promise<void> {
+    await Promise.all(this.#instances.map((instance) => instance.stop()));
+    this.close();
+    await this.#server.stop();
+  }
+
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.stop();
+  }
+
+  #get<T>(path: string): Promise<T> {
+    return this.transport.sendOnce({ method: "GET", path }, REQUEST_MS);
+  }
+}
+
+/**
+ * Starts the real `tidings` binary with an empty directory, and these services in this process.
+ *
+ * ```ts
+ * await using node = await testNode(ordering, { repeatEveryEvent: true });
+ * await node.publish(Placed, { orderId: "7" });
+ * await node.advance("2m");
+ * assert.equal((await node.published(Confirmed)).length, 1);
+ * ```
+ */
+export async function testNode(...args: ServicesAnd<TestNodeOptions>): Promise<TestNode> {
+  const [services, options] = splitArguments<TestNodeOptions>(args);
+  const node = new TestNode(
+    await startServer(options.binary ?? (process.env.TIDINGS_BIN || "tidings")),
+    options,
+  );
+  try {
+    if (services.length > 0) await node.start(...services);
+    return node;
+  } catch (error) {
+    await node.stop();
+    throw error;
+  }
+}

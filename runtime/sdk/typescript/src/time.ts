@@ -1,0 +1,60 @@
+// Durations, the monotonic clock, and waiting.
+
+import { hrtime } from "node:process";
+import { clearTimeout, setTimeout } from "node:timers";
+import { setTimeout as delay } from "node:timers/promises";
+
+const UNIT_MS = { ms: 1, s: 1e3, m: 60e3, h: 3_600e3, d: 86_400e3, w: 604_800e3 };
+type Unit = keyof typeof UNIT_MS;
+
+/** A number of milliseconds, or a text with a unit: `"250ms"`, `"1.5s"`, `"10m"`, `"2h"`, `"7d"`, `"2w"`. */
+export type Duration = number | `${number}${Unit}`;
+
+/** Whole milliseconds, rounded up. A text may have several parts, as in the settings: `1h 30m`. */
+export function millis(duration: number | string): number {
+  const ms = Math.ceil(typeof duration === "string" ? parseDuration(duration) : duration);
+  if (!Number.isSafeInteger(ms) || ms < 0) {
+    throw new RangeError(`${duration} is no duration; give milliseconds, or a text such as "10s"`);
+  }
+  return ms;
+}
+
+export function optionalMillis(duration: Duration | undefined): number | undefined {
+  return duration === undefined ? undefined : millis(duration);
+}
+
+function parseDuration(text: string): number {
+  let total = 0;
+  for (const part of text.split(/(?<=[a-z]) *(?=\d)/)) {
+    const [, count, unit] = /^([\d.]+) ?([a-z]+)$/.exec(part) ?? [];
+    total += Number(count) * UNIT_MS[unit as Unit];
+  }
+  return Math.round(total);
+}
+
+/** Milliseconds of the system's monotonic clock, which all threads and processes share. */
+export function monotonicMs(): number {
+  const time = hrtime();
+  return time[0] * 1e3 + time[1] / 1e6;
+}
+
+/** A random delay whose limit doubles from 100 ms with each failure. */
+export function backoffMs(nFailures: number, maxMs: number): number {
+  return Math.min(50 * 2 ** nFailures, maxMs) * (0.5 + Math.random() / 2);
+}
+
+/** Waits until the time has passed or the signal is aborted. */
+export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
+  return delay(ms, undefined, { signal }).catch(() => {});
+}
+
+/** Waits for some work, but no longer than `ms`. Returns whether the work has ended. */
+export async function endsWithin(ms: number, work: Promise<unknown>): Promise<boolean> {
+  const { promise: late, resolve } = Promise.withResolvers<boolean>();
+  const timer = setTimeout(resolve, Math.max(ms, 0), false);
+  try {
+    return await Promise.race([work.then(() => true), late]);
+  } finally {
+    clearTimeout(timer);
+  }
+}

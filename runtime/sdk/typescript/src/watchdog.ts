@@ -1,0 +1,171 @@
+// A thread that sends the heartbeats while a handler blocks the event loop, up to the timeout of that handler.
+//
+// The open leases are in shared memory, so a lease costs no message and does not wake the thread.
+
+import { Worker } from "node:worker_threads";
+import type { Settings } from "./settings.js";
+import { monotonicMs } from "./time.js";
+
+const PATH_BYTES_MAX = 512;
+
+/** Each array but `pulse` has an entry for each slot. All times are from the monotonic clock. */
+interface Board {
+  /** When the event loop has last looked after its leases. */
+  pulse: Float64Array;
+  /** When the latest successful request for the lease was sent. */
+  confirmedAt: Float64Array;
+  /** The latest deadline of the handlers of the lease. */
+  deadlines: Float64Array;
+  /** 0 for a free slot. */
+  pathLengths: Float64Array;
+  paths: Uint8Array;
+}
+
+function newBoard(nSlots: number): Board {
+  const numbers = (length: number) => new Float64Array(new SharedArrayBuffer(8 * length));
+  return {
+    pulse: numbers(1),
+    confirmedAt: numbers(nSlots),
+    deadlines: numbers(nSlots),
+    pathLengths: numbers(nSlots),
+    paths: Buffer.from(new SharedArrayBuffer(PATH_BYTES_MAX * nSlots)),
+  };
+}
+
+/** The entry of one lease. */
+export class Slot {
+  constructor(
+    private readonly board: Board,
+    private readonly index: number,
+    path: string,
+    confirmedAt: number,
+  ) {
+    board.confirmedAt[index] = confirmedAt;
+    board.pathLengths[index] = (board.paths as Buffer).write(
+      path,
+      index * PATH_BYTES_MAX,
+      PATH_BYTES_MAX,
+    );
+  }
+
+  get confirmedAt(): number {
+    return this.board.confirmedAt[this.index]!;
+  }
+
+  confirm(sentAt: number): void {
+    this.board.confirmedAt[this.index] = Math.max(this.confirmedAt, sentAt);
+  }
+
+  holdUntil(deadline: number): void {
+    this.board.deadlines[this.index] = Math.max(this.board.deadlines[this.index]!, deadline);
+  }
+
+  free(): void {
+    this.board.pathLengths[this.index] = 0;
+    this.board.deadlines[this.index] = 0;
+  }
+}
+
+export class Watchdog {
+  readonly #board: Board;
+  #thread: Worker | undefined;
+  #headers: object | undefined;
+
+  constructor(
+    private readonly settings: Settings,
+    nWorkers: number,
+  ) {
+    // A worker can have its next lease before the last report of its previous lease is answered.
+    this.#board = newBoard(2 * nWorkers + 64);
+  }
+
+  start(): void {
+    const { urls, ca, logger } = this.settings;
+    const workerData: ThreadData = { board: this.#board, urls, ca };
+    const warn = (error: unknown) =>
+      logger.warn(
+        { error: String(error) },
+        "a handler that blocks the event loop may lose its lease",
+      );
+    try {
+      // Without flags and variables, the thread loads none of the program's instrumentation.
+      this.#thread = new Worker(`(${threadMain})()`, {
+        eval: true,
+        workerData,
+        execArgv: [],
+        env: {},
+      });
+      this.#thread.on("error", warn).unref();
+    } catch (error) {
+      warn(error);
+    }
+  }
+
+  watch(path: string, confirmedAt: number): Slot {
+    const index = this.#board.pathLengths.indexOf(0);
+    this.pulse(monotonicMs());
+    // A lease that finds no room works all the same, but the thread does not see it.
+    return index < 0
+      ? new Slot(newBoard(1), 0, path, confirmedAt)
+      : new Slot(this.#board, index, path, confirmedAt);
+  }
+
+  /** Tells the thread that the event loop runs, and keeps its credential current. */
+  pulse(now: number): void {
+    this.#board.pulse[0] = now;
+    const headers = this.settings.headers();
+    if (headers !== this.#headers) this.#thread?.postMessage(headers);
+    this.#headers = headers;
+  }
+
+  async stop(): Promise<void> {
+    await this.#thread?.terminate();
+  }
+}
+
+interface ThreadData {
+  board: Board;
+  urls: string[];
+  ca: string | undefined;
+}
+
+/**
+ * The thread runs the text of this function, because a bundler would leave a file of its own behind. So it
+ * uses nothing else of this module, and names no inner function, which a bundler may wrap in a helper.
+ */
+function threadMain(): void {
+  const INTERVAL_MS = 1_000;
+  const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
+  const { board, urls, ca } = workerData as ThreadData;
+  const slotBytes = board.paths.length / board.pathLengths.length;
+  let headers = {};
+  let current = 0;
+  parentPort?.on("message", (latest: object) => (headers = latest));
+
+  setInterval(() => {
+    const now = Number(process.hrtime.bigint()) / 1e6;
+    const pulse = board.pulse[0]!;
+    if (now - pulse < INTERVAL_MS / 2 || board.deadlines.every((deadline) => deadline < now))
+      return;
+    const turn = current;
+    const url = urls[turn % urls.length]!;
+    const { request } = process.getBuiltinModule(
+      url.startsWith("https") ? "node:https" : "node:http",
+    );
+    board.pathLengths.forEach((length, index) => {
+      if (length === 0) return;
+      const path = Buffer.from(board.paths.buffer, index * slotBytes, length);
+      const sentPath = path.toString();
+      const options = { method: "POST", headers, ca, signal: AbortSignal.timeout(3 * INTERVAL_MS) };
+      request(url + sentPath, options)
+        .on("error", () => (current = Math.max(current, turn + 1)))
+        .on("response", (response) => {
+          const { statusCode = 0 } = response.resume();
+          if (statusCode >= 500) current = Math.max(current, turn + 1);
+          if (statusCode !== 200 || path.toString() !== sentPath) return;
+          board.confirmedAt[index] = Math.max(board.confirmedAt[index]!, now);
+        })
+        .end('{"outcomes":[]}');
+    });
+  }, INTERVAL_MS);
+}
