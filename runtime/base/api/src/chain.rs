@@ -31,6 +31,9 @@ pub struct ChainEventInfo {
     pub key: Option<String>,
     /// When the log stored the event, RFC 3339.
     pub stored_at: String,
+    /// The credential, or else the program, that has published the event over HTTP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published_by: Option<String>,
     /// Set if the chain has the event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,

@@ -293,6 +293,9 @@ pub struct DeliveryHistoryInfo {
     pub event: EventInfo,
     /// When the log stored the event, RFC 3339. Its `time` is the time that the publisher chose.
     pub stored_at: String,
+    /// The credential, or else the program, that has published the event over HTTP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub published_by: Option<String>,
     /// The event whose handler emitted this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caused_by: Option<RelatedEventInfo>,

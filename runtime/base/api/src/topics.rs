@@ -25,8 +25,9 @@ pub struct TopicInfo {
     pub overrun: String,
     /// Groups that subscribe to the topic.
     pub groups: Vec<String>,
-    /// Services that have published to the topic since their nodes started, and `http` for clients
-    /// of the HTTP API.
+    /// The services and clients that have published to the topic since their nodes started. A client over HTTP has the
+    /// name of its credential, or else of its program. `http` stands for clients without a name, and for further
+    /// clients once a node knows 32 publishers.
     #[serde(default)]
     pub publishers: Vec<String>,
     /// Over about 10 s.

@@ -227,6 +227,7 @@ impl<'a> Principal<'a> {
             // With another hash, the event would overtake the earlier events of its key.
             && event.key_hash == key_hash(event.key(), event.id())
             && event.origin().is_none()
+            && event.publisher().is_none()
             // In the name of another caller, it could fill the share of that caller, or plant an answer.
             && event.reply_address().is_none_or(|it| it.caller == Some(self.credential.as_str()));
         let headers = headers::parse(event.headers()).ok().filter(|_| is_valid);

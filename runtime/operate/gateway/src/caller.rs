@@ -1,6 +1,6 @@
 //! The caller of a request, the actions that its credential allows, and the work that it may cause.
 
-use axum::http::Extensions;
+use axum::http::{Extensions, HeaderMap, header};
 use tidings_core::error::PublishError;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
@@ -14,6 +14,9 @@ use crate::error_codes;
 use crate::event_request::EventRequest;
 use crate::limits::{BRIEF_PARSE_BYTES_MAX, CHECK_TIMEOUT};
 use crate::problem::Problem;
+
+/// The name of a program is stored with each event that it publishes.
+const PROGRAM_BYTES_MAX: usize = 64;
 
 /// The sender of a request.
 #[derive(Clone)]
@@ -143,6 +146,18 @@ impl Caller {
             Self::Operator => None,
             Self::Service(secret) => Some(secret.name()),
         }
+    }
+
+    /// The name under which operators see the caller: its credential, or else the program in a header such as
+    /// `user-agent: catalog tidings-python/0.1.0`.
+    pub(crate) fn name<'a>(&'a self, headers: &'a HeaderMap) -> Option<&'a str> {
+        if let Some(credential) = self.credential() {
+            return Some(credential.as_str());
+        }
+        let (program, library) = headers.get(header::USER_AGENT)?.to_str().ok()?.split_once(' ')?;
+        let is_name = (1..=PROGRAM_BYTES_MAX).contains(&program.len())
+            && program.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        (is_name && library.starts_with("tidings-")).then_some(program)
     }
 
     /// Checks the secret and the action against the state that this node has applied.

@@ -187,6 +187,20 @@ pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &H
     }
 }
 
+/// Stores the name of the publisher with each event, as far as the event and the batch have room for it.
+pub(crate) fn name_publisher(events: &mut [EventRequest<'_>], publisher: &str) {
+    let new_id = "0".repeat(ID_BYTES);
+    let mut n_bytes: usize = events.iter().map(|it| it.as_new(&new_id, 0).encoded_bytes()).sum();
+    for event in events {
+        let headers = headers::with_publisher(&event.headers, publisher);
+        n_bytes += headers.len() - event.headers.len();
+        let named = NewEvent { headers: &headers, ..event.as_new(&new_id, 0) };
+        if n_bytes <= REQUEST_ENCODED_BYTES_MAX && named.check().is_ok() {
+            event.headers = headers;
+        }
+    }
+}
+
 fn utf8(body: &[u8], has_lines: bool) -> Result<&str, Problem> {
     str::from_utf8(body).map_err(|error| {
         let n_valid = error.valid_up_to();
@@ -298,6 +312,15 @@ mod tests {
         // The data keeps every byte: 2.50 stays 2.50.
         assert_eq!(event.payload, br#"{"x": [1, 2.50]}"#);
         assert!(matches!(&request.id, Some(Text(Cow::Borrowed(_)))));
+    }
+
+    #[test]
+    fn the_name_of_the_publisher_makes_no_event_too_large() {
+        let value = "x".repeat(HEADERS_BYTES_MAX - 5);
+        let body = json!({"type": "a", "data": 1, "headers": [["h", value]]}).to_string();
+        let mut events = read_lines(body.as_bytes()).unwrap();
+        name_publisher(&mut events, "shop");
+        assert!(events[0].as_new("e-1", 0).check().is_ok());
     }
 
     #[test]

@@ -1,8 +1,10 @@
-//! The headers of an event: pairs of names and values. An [`Origin`] or a [`ReplyAddress`] can precede them.
+//! The headers of an event: pairs of names and values. An [`Origin`] or a [`ReplyAddress`], and the name of the
+//! publisher, can precede them.
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
 //!   0xfffe u16 · group length u8 · caller length u8 · group · caller    (only in a request)
+//!   0xfffd u16 · length u8 · publisher                                  (only from a named client over HTTP)
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
 //!
@@ -94,14 +96,47 @@ impl<'a> ReplyAddress<'a> {
     }
 }
 
-/// Splits encoded headers into their origin or reply address, if they have one, and their pairs.
+/// Begins the name of the publisher. Like a reply address, it is no header, and no header can forge it.
+const PUBLISHER_MARK: [u8; 2] = (u16::MAX - 2).to_le_bytes();
+
+/// Returns encoded headers, which name no publisher yet, with the name of their publisher.
+///
+/// # Panics
+/// If `publisher` is too long to be a name.
+pub fn with_publisher(encoded: &[u8], publisher: &str) -> Vec<u8> {
+    let (address, pairs) = split_address(encoded);
+    let length = [u8::try_from(publisher.len()).expect("a name is short")];
+    [address, &PUBLISHER_MARK, &length, publisher.as_bytes(), pairs].concat()
+}
+
+/// The publisher that encoded headers name, and their pairs.
+fn split_publisher(encoded: &[u8]) -> Option<(&str, &[u8])> {
+    let (&n_bytes, rest) = split_address(encoded).1.strip_prefix(&PUBLISHER_MARK)?.split_first()?;
+    let (publisher, pairs) = rest.split_at_checked(n_bytes.into())?;
+    Some((str::from_utf8(publisher).ok()?, pairs))
+}
+
+/// Splits encoded headers into all that precedes their pairs, and their pairs.
 fn split_prefix(encoded: &[u8]) -> (&[u8], &[u8]) {
+    match split_publisher(encoded) {
+        Some((_, pairs)) => encoded.split_at(encoded.len() - pairs.len()),
+        None => split_address(encoded),
+    }
+}
+
+/// Splits encoded headers into their origin or reply address, if they have one, and the rest.
+fn split_address(encoded: &[u8]) -> (&[u8], &[u8]) {
     let after_address = || ReplyAddress::split(encoded).map(|(_, pairs)| pairs);
     let pairs = Origin::split(encoded).map(|(_, pairs)| pairs).or_else(after_address);
     encoded.split_at(encoded.len() - pairs.unwrap_or(encoded).len())
 }
 
 impl Event {
+    /// The credential or the program that has published the event over HTTP.
+    pub fn publisher(&self) -> Option<&str> {
+        split_publisher(self.headers()).map(|(publisher, _)| publisher)
+    }
+
     /// `None` unless the event is a request.
     pub fn reply_address(&self) -> Option<ReplyAddress<'_>> {
         ReplyAddress::split(self.headers()).map(|(address, _)| address)
@@ -242,6 +277,16 @@ mod tests {
         assert_eq!(ReplyAddress::split(&bytes).unwrap().0, address);
         assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
         assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(REPLY_ADDRESS_MARK)));
+    }
+
+    #[test]
+    fn a_publisher_has_its_golden_bytes_and_is_no_header() {
+        let request = ReplyAddress { group: "shop", caller: None }.before(&[]);
+        let bytes = replace(&with_publisher(&request, "web"), &[("a".to_owned(), "bc".to_owned())]);
+        assert_eq!(bytes, b"\xfe\xff\x04\0shop\xfd\xff\x03web\x01\0\x02\0abc");
+        assert_eq!(split_publisher(&bytes).unwrap().0, "web");
+        assert_eq!(parse(&bytes), Ok(vec![("a", "bc")]));
+        assert!(HEADERS_BYTES_MAX < usize::from(u16::from_le_bytes(PUBLISHER_MARK)));
     }
 
     /// With a forged origin, an event would have a wrong position and a wrong fencing token.

@@ -289,6 +289,15 @@ fn an_instance_cannot_publish_in_the_name_of_another_group() {
 }
 
 #[test]
+fn an_instance_cannot_name_the_publisher_of_an_event() {
+    let headers = &headers::with_publisher(&[], "shop");
+    let mut builder = RecordsBuilder::with_capacity(0);
+    builder.push(&NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers, payload: b"" });
+    let section = builder.finish(ALLOWED, PRODUCER, Sequence::new(0));
+    assert!(Cluster::new().refusal(propose(section)).is_some());
+}
+
+#[test]
 fn an_instance_cannot_ask_in_the_name_of_another_caller() {
     let own = credential();
     let is_refused = [Some(own.as_str()), Some("other"), None].map(|caller| {

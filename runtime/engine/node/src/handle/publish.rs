@@ -118,7 +118,12 @@ impl RawPublisher {
         self.inner.shared.groups.name_of(group)
     }
 
-    /// Records, for operators, a publisher of a topic: a service, or `http`.
+    /// Records, for operators, that a client publishes to a topic over HTTP.
+    pub fn add_client(&self, topic: TopicId, name: Option<&str>) {
+        self.inner.shared.topics.add_client(topic, name);
+    }
+
+    /// Records, for operators, that a service publishes to a topic.
     pub fn add_publisher(&self, topic: TopicId, publisher: &str) {
         self.inner.shared.topics.add_publisher(topic, publisher);
     }

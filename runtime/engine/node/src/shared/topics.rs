@@ -13,11 +13,16 @@ use tidings_types::name::TopicName;
 
 use crate::messages::instance_question::VisibleTopic;
 
+/// Stands for the clients over HTTP whose names are not recorded.
+const UNNAMED_CLIENTS: &str = "http";
+/// A topic with so many publishers records no further client by name, because clients can invent names.
+const NAMED_PUBLISHERS_MAX: usize = 32;
+
 /// Topic names and ids that this node knows.
 #[derive(Debug, Default)]
 pub(crate) struct TopicTable {
     inner: RwLock<Inner>,
-    /// Services of this process that have published to each topic, and `http` for clients.
+    /// The services and the clients that have published to each topic through this process.
     publishers: RwLock<BTreeMap<TopicId, BTreeSet<String>>>,
     /// The topics whose scheduled events have used up their quota, and the shares of the disk.
     limits: RwLock<(BTreeSet<TopicId>, DiskShares)>,
@@ -123,6 +128,15 @@ impl TopicTable {
         drop(known);
         let mut publishers = self.publishers.write().unwrap_or_else(PoisonError::into_inner);
         publishers.entry(topic).or_default().insert(publisher.to_owned());
+    }
+
+    /// Records a client over HTTP as a publisher of a topic.
+    pub(crate) fn add_client(&self, topic: TopicId, name: Option<&str>) {
+        let has_room = |name: &&str| {
+            let known = self.publishers.read().unwrap_or_else(PoisonError::into_inner);
+            known.get(&topic).is_none_or(|it| it.len() < NAMED_PUBLISHERS_MAX || it.contains(*name))
+        };
+        self.add_publisher(topic, name.filter(has_room).unwrap_or(UNNAMED_CLIENTS));
     }
 
     /// The publishers of each topic that still exists.

@@ -116,7 +116,8 @@ impl OpenInstance {
         for group in &info.groups {
             services.entry(group.clone()).or_insert_with(member);
         }
-        InstanceView { info, services, publishers: publishers(report, &permissions) }
+        let publishers = publishers(report, &info.credential, &permissions);
+        InstanceView { info, services, publishers }
     }
 }
 
@@ -136,13 +137,16 @@ fn service_info((group, service): &(GroupName, ServiceSummary)) -> InstanceServi
 
 fn publishers(
     report: &InstanceReport,
+    credential: &str,
     permissions: &Permissions,
 ) -> BTreeMap<String, BTreeSet<String>> {
     let is_allowed =
         |topic: &str| TopicName::new(topic).is_ok_and(|it| permissions.may_publish(&it));
     let valid = |services: &BTreeSet<String>| {
         let names = services.iter().filter(|service| GroupName::new(*service).is_ok());
-        names.take(SERVICES_MAX).cloned().collect()
+        // Outside its services, every process calls itself `program`.
+        let names = names.map(|name| if name == "program" { credential } else { name.as_str() });
+        names.take(SERVICES_MAX).map(str::to_owned).collect()
     };
     let allowed = report.publishers.iter().filter(|(topic, _)| is_allowed(topic));
     allowed.map(|(topic, services)| (topic.clone(), valid(services))).collect()

@@ -29,7 +29,7 @@ use crate::caller::Caller;
 use crate::error_codes;
 use crate::event_check::{check_events, warnings};
 use crate::event_request::{
-    EventRequest, inherit_trace_context, read_cloud_events, read_lines, read_one,
+    EventRequest, inherit_trace_context, name_publisher, read_cloud_events, read_lines, read_one,
 };
 use crate::limits::{ADMISSION_TIMEOUT, BODY_BYTES_MAX, REQUEST_ENCODED_BYTES_MAX};
 use crate::params::{PublishFormat, publish_content, topic};
@@ -51,7 +51,6 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     let name = topic(call.path.topic)?;
     let format = publish_content(call.request.http.headers())?;
     let id = find_topic(&api, &name).await?;
-    api.publisher().add_publisher(id, "http");
     let (head, body) = call.request.http.into_parts();
     let caller = Caller::of(&head.extensions);
     let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
@@ -74,6 +73,11 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     if events.is_empty() {
         let (topic, count) = (name.into(), Some(0));
         return json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() });
+    }
+    let client = caller.name(&head.headers);
+    api.publisher().add_client(id, client);
+    if let Some(client) = client {
+        name_publisher(&mut events, client);
     }
     if !is_one {
         return publish_all((&api, &caller), name, id, events).await;

@@ -132,3 +132,31 @@ fn a_credential_cannot_publish_in_the_name_of_another_group() {
         );
     }
 }
+
+/// A credential cannot take another name, and programs cannot make the list of publishers grow without end.
+#[test]
+fn publishers_are_known_by_their_credential_or_else_by_their_program() {
+    let node = with_topics(&["jobs"]);
+    let publisher_of = |head: &str| {
+        let head = format!("{head}\r\ncontent-type: application/json\r\n");
+        let stored = node.ask("POST", "/v1/topics/jobs/events", &head, r#"{"type":"a","data":1}"#);
+        let shown = node.get(&format!("/v1/topics/jobs/events/{}", stored.json()["offset"])).json();
+        assert!(shown["event"]["headers"].is_null());
+        shown["published_by"].clone()
+    };
+    let agent = |program: &str| format!("user-agent: {program} tidings-python/0.1.0");
+    let created = node.post("/v1/credentials", r#"{"name":"shop","publish":["jobs"]}"#).json();
+    let bearer = format!("authorization: Bearer {}", created["secret"].as_str().unwrap());
+    assert_eq!(publisher_of(&format!("{bearer}\r\n{}", agent("other"))), "shop");
+    assert_eq!(publisher_of(&agent("nightly")), "nightly");
+    for unnamed in ["user-agent: curl/8.5.0", &agent("<b>"), &agent(&"x".repeat(300))] {
+        assert!(publisher_of(unnamed).is_null(), "{unnamed}");
+    }
+    for program in (0..40).map(|number| format!("task-{number}")) {
+        assert_eq!(publisher_of(&agent(&program)), program);
+    }
+    let topic = node.get("/v1/topics/jobs").json();
+    let publishers = topic["publishers"].as_array().unwrap();
+    assert_eq!(publishers[..3], ["http", "nightly", "shop"]);
+    assert_eq!(publishers.len(), 32);
+}

@@ -102,6 +102,9 @@ fn show(Found { history, chain }: &Found) -> String {
     for (name, value) in &history.event.headers {
         text.push_str(&format!("\n  {name}: {value}"));
     }
+    if let Some(publisher) = &history.published_by {
+        text.push_str(&format!("\npublished by {publisher}"));
+    }
     if history.groups.is_empty() {
         text.push_str("\nno group subscribes to this topic");
     }
