@@ -34,11 +34,27 @@ pub struct ChainEventInfo {
     /// The credential, or else the program, that has published the event over HTTP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published_by: Option<String>,
-    /// Set if the chain has the event whose handler emitted this event.
+    /// The name of the timer, if the event is a timer that has fired.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timer: Option<String>,
+    /// The timers that handlers of the event have set, and that have not fired yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_timers: Vec<PendingTimerInfo>,
+    /// Set if the chain has the event whose handler emitted this event, or set this timer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<CauseInfo>,
     /// One for each group that subscribes to the topic. Their `emitted` is empty.
     pub groups: Vec<GroupDeliveryInfo>,
+}
+
+/// A timer with which a chain will continue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PendingTimerInfo {
+    pub group: String,
+    pub name: String,
+    /// When it fires, RFC 3339.
+    pub due_at: String,
 }
 
 /// The cause of an event in a chain.
@@ -47,7 +63,7 @@ pub struct ChainEventInfo {
 pub struct CauseInfo {
     /// The index of the cause in the events of the chain. It is smaller than the index of the event.
     pub index: usize,
-    /// The group whose handler emitted the event.
+    /// The group whose handler emitted the event, or set the timer.
     pub group: String,
     /// How long after its cause the event was stored, in milliseconds.
     pub after_ms: u64,

@@ -170,7 +170,11 @@ impl Admin {
         settled.map_err(|_| StateError::NotSettled { group: name.to_string(), event, waited_max })
     }
 
-    async fn state_row(&self, group: GroupId, key: Bytes) -> Result<Option<Row>, ReadError> {
+    pub(crate) async fn state_row(
+        &self,
+        group: GroupId,
+        key: Bytes,
+    ) -> Result<Option<Row>, ReadError> {
         self.reader
             .read_store(move |store| {
                 let rows = store.get(Table::State(group), &[key]).map_err(unreadable)?.value;

@@ -3,6 +3,7 @@
 //! An emitted event names its cause in a header, so the way back is a series of lookups by id. The way
 //! forward needs a search of all topics. Most consequences are stored a moment after their cause, and some
 //! after days of retries. So the search is repeated with a growing horizon, and says which horizon it has reached.
+//! A timer counts as a consequence of the event whose handler has set it.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -19,7 +20,11 @@ use crate::error::FindError;
 use crate::events::delivery_history::cause_and_group;
 use crate::events::search::{LOOKUP_MAX, Span};
 
+mod timers;
+
 const EVENTS_MAX: usize = 100;
+/// The way back ends after so many timers. The past of a timer that sets itself again would fill the chain.
+const EARLIER_TIMERS_MAX: usize = 10;
 /// The newest events of a key that are shown. The rest of a chain is for their causes and consequences.
 const KEY_EVENTS_MAX: usize = 20;
 /// Time limit of each of the searches for a key, for causes and for consequences.
@@ -135,15 +140,26 @@ impl Admin {
 
     async fn follow_causes(&self, chain: &mut Chain) -> Result<(), FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
-        let mut idx = 0;
-        while let Some(StoredEvent { event, stored_ms, .. }) = chain.events.get(idx).cloned() {
+        let (mut idx, mut n_timers) = (0, 0);
+        while let Some(stored) = chain.events.get(idx).cloned() {
             idx += 1;
-            let Some((cause, group)) = cause_and_group(&event) else { continue };
-            if chain.events.iter().any(|stored| stored.event.id() == cause) {
+            if self.has_cause_among(&chain.events, &stored) {
                 continue;
             }
-            let limit = deadline.saturating_sub(self.node.now());
-            match self.find_cause((cause, group), stored_ms, limit).await {
+            let (event, limit) = (&stored.event, deadline.saturating_sub(self.node.now()));
+            let found = match (cause_and_group(event), self.timer_of(&stored)) {
+                (Some(cause), _) => self.find_cause(cause, stored.stored_ms, limit).await,
+                (None, Some(timer)) if n_timers < EARLIER_TIMERS_MAX => {
+                    n_timers += 1;
+                    self.find_setter(&timer, stored.stored_ms, limit).await
+                }
+                (None, Some(_)) => {
+                    chain.gaps.insert(format!("the chain began more than {n_timers} timers ago"));
+                    continue;
+                }
+                (None, None) => continue,
+            };
+            match found {
                 Ok(stored) => _ = chain.add(self.reader.topic_text(stored.topic), stored),
                 Err(FindError::NotFound { .. }) => {
                     chain.gaps.insert(format!("the cause of {} is not in the log", event.id()));
@@ -155,6 +171,15 @@ impl Admin {
             }
         }
         Ok(())
+    }
+
+    fn has_cause_among(&self, events: &[StoredEvent], stored: &StoredEvent) -> bool {
+        match cause_and_group(&stored.event) {
+            Some((cause, _)) => events.iter().any(|other| other.event.id() == cause),
+            None => {
+                self.timer_of(stored).is_some_and(|it| self.setter_among(events, &it).is_some())
+            }
+        }
     }
 
     async fn follow_consequences(&self, chain: &mut Chain) -> Result<(), FindError> {
@@ -197,7 +222,13 @@ impl Admin {
         for &span in spans {
             for times in times {
                 let add_until_full = |stored: StoredEvent| {
-                    cause_and_group(&stored.event).filter(|(cause, _)| ids.contains(*cause))?;
+                    let is_consequence = match cause_and_group(&stored.event) {
+                        Some((cause, _)) => ids.contains(cause),
+                        None => self.has_cause_among(&chain.events, &stored),
+                    };
+                    if !is_consequence {
+                        return None;
+                    }
                     chain.add(self.reader.topic_text(span.topic), stored).is_none().then_some(())
                 };
                 let full = self.scan_stored_within(span, times.clone(), deadline, add_until_full);
@@ -230,13 +261,20 @@ impl Admin {
         Chain { mut events, gaps, .. }: Chain,
     ) -> Result<ChainInfo, FindError> {
         events.sort_by_key(|stored| (stored.stored_ms, stored.topic, stored.offset));
-        let links: Vec<_> =
-            events.iter().map(|it| (it.event.id(), cause_and_group(&it.event))).collect();
+        let timers: Vec<_> = events.iter().map(|stored| self.timer_of(stored)).collect();
+        let mut links: Vec<Link<'_>> = Vec::new();
+        for (StoredEvent { event, .. }, timer) in events.iter().zip(&timers) {
+            let setter = timer.as_ref().and_then(|timer| {
+                Some((self.setter_among(&events, timer)?.event.id(), timer.group.as_str()))
+            });
+            links.push((event.id(), setter.or_else(|| cause_and_group(event))));
+        }
         let order = tree_order(&links);
         let (mut infos, mut stored_ms) = (Vec::<ChainEventInfo>::new(), Vec::new());
         for (idx, cause_idx) in order {
             let stored = events.get(idx).expect("the order has the indexes of the events");
-            let cause = cause_idx.zip(cause_and_group(&stored.event)).map(|(index, (_, group))| {
+            let link = links.get(idx).and_then(|link| link.1);
+            let cause = cause_idx.zip(link).map(|(index, (_, group))| {
                 let after_ms =
                     stored_ms.get(index).map_or(0, |&at| stored.stored_ms.saturating_sub(at));
                 CauseInfo { index, group: group.to_owned(), after_ms }
@@ -250,7 +288,7 @@ impl Admin {
                 group.settled_as = Some(SettledAs::Handled);
             }
             stored_ms.push(stored.stored_ms);
-            infos.push(self.chain_event_info(stored, cause).await?);
+            infos.push(self.chain_event_info(stored, cause, &events).await?);
         }
         let mut deliveries = Vec::new();
         for ChainEventInfo { kind, groups, .. } in &mut infos {
@@ -264,9 +302,11 @@ impl Admin {
         &self,
         stored: &StoredEvent,
         cause: Option<CauseInfo>,
+        chain: &[StoredEvent],
     ) -> Result<ChainEventInfo, FindError> {
         let (StoredEvent { topic, offset, event, .. }, groups) =
             self.deliveries_of(stored.clone()).await?;
+        let pending_timers = self.pending_timers(stored, &groups, chain).await?;
         let (position, key) = (event.position(offset), event.key());
         Ok(ChainEventInfo {
             topic: self.reader.topic_text(topic),
@@ -277,6 +317,8 @@ impl Admin {
             key: (!key.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()),
             stored_at: time_text(stored.stored_ms),
             published_by: event.publisher().map(str::to_owned),
+            timer: self.timer_of(stored).map(|timer| timer.name),
+            pending_timers,
             cause,
             groups,
         })
@@ -295,7 +337,7 @@ fn windows(times_ms: impl Iterator<Item = u64>, horizon_ms: u64) -> Vec<RangeInc
     windows
 }
 
-/// The id of an event, and the id and the group in its headers.
+/// The id of an event, and the id of its cause with the group that handled the cause.
 type Link<'a> = (&'a str, Option<(&'a str, &'a str)>);
 
 /// Orders events so that each event is followed by its consequences. Returns the old index of each event, and the

@@ -171,18 +171,28 @@ impl Admin {
         stored_ms: u64,
         limit: Duration,
     ) -> Result<StoredEvent, FindError> {
-        let (deadline, mut spans) = (self.node.now() + limit, self.spans().await?);
-        let topics = self.topics_of_group(group).await?;
-        spans.retain(|span| topics.contains(&span.topic));
-        for Span { topic, start, end } in &mut spans {
-            *end = self.reader.first_stored_since(*topic, *start..*end, stored_ms + 1).await?;
-        }
+        let deadline = self.node.now() + limit;
+        let spans = self.spans_of_group_until(group, stored_ms).await?;
         match self.find_event_in(spans, id, limit).await {
             Err(FindError::NotFound { .. }) => {
                 self.find_event(id, deadline.saturating_sub(self.node.now())).await
             }
             found => found,
         }
+    }
+
+    /// The events of the topics of a group that were stored until this wall time.
+    pub(crate) async fn spans_of_group_until(
+        &self,
+        group: &str,
+        stored_ms: u64,
+    ) -> Result<Vec<Span>, FindError> {
+        let (topics, mut spans) = (self.topics_of_group(group).await?, self.spans().await?);
+        spans.retain(|span| topics.contains(&span.topic));
+        for Span { topic, start, end } in &mut spans {
+            *end = self.reader.first_stored_since(*topic, *start..*end, stored_ms + 1).await?;
+        }
+        Ok(spans)
     }
 
     /// Empty if no group has this name.
@@ -213,13 +223,25 @@ impl Admin {
         if let Some(found) = self.find_by_hint(&spans, id, started + limit / 2).await? {
             return Ok(found);
         }
+        let has_id = |_, event: &Event| event.id() == id;
+        self.find_in_turns(spans, (format!("event {id}"), has_id), (started, limit)).await
+    }
+
+    /// Reads the spans in turns, from their newest events back, until an event matches. Errors name it as `what`.
+    pub(crate) async fn find_in_turns(
+        &self,
+        spans: Vec<Span>,
+        (what, matches): (String, impl Fn(TopicId, &Event) -> bool),
+        (started, limit): (Duration, Duration),
+    ) -> Result<StoredEvent, FindError> {
         let mut unread: VecDeque<_> = spans.into_iter().filter(|it| it.start < it.end).collect();
         while let Some(span) = unread.pop_front() {
             let now = self.node.now();
             if started + limit <= now {
-                return Err(FindError::Incomplete { what: format!("event {id}"), limit });
+                return Err(FindError::Incomplete { what, limit });
             }
-            let page = match self.search_back(span, |event| event.id() == id, 1, now + TURN).await {
+            let matches = |event: &Event| matches(span.topic, event);
+            let page = match self.search_back(span, matches, 1, now + TURN).await {
                 // Retention has just deleted the oldest events. The other events are still unread.
                 Err(ReadError::BelowStart { start, .. }) => {
                     let start = Offset::new(start).max(span.start.next());
@@ -237,7 +259,7 @@ impl Admin {
                 unread.push_back(Span { end: page.searched_to, ..span });
             }
         }
-        Err(FindError::NotFound { what: format!("event {id}") })
+        Err(FindError::NotFound { what })
     }
 
     /// Looks among the events that were stored around the time in the id, if it has one.

@@ -126,7 +126,8 @@ fn show(Found { history, chain }: &Found) -> String {
     if !history.note.is_empty() {
         text.push_str(&format!("\n({})", history.note));
     }
-    if 1 < chain.events.len() || !chain.gaps.is_empty() {
+    let has_timers = chain.events.iter().any(|event| !event.pending_timers.is_empty());
+    if 1 < chain.events.len() || has_timers || !chain.gaps.is_empty() {
         let shown = (history.topic.as_str(), history.event.id.as_str());
         text.push_str(&format!("\n\n{}", event_tree::chain(chain, Some(shown))));
     }

@@ -1,8 +1,11 @@
 //! Draws a chain as a tree: below each event its groups, and below each group the events that it has emitted.
+//!
+//! Timers stand below the group that has set them. Groups that did nothing with an event share one line.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings::api::{ChainEventInfo, ChainInfo, GroupDeliveryInfo, printable};
+use tidings::api::{ChainEventInfo, ChainInfo, GroupDeliveryInfo, SettledAs, printable};
 use tidings_types::offset::EventPosition;
 
 use crate::command::event_text::status_line;
@@ -24,7 +27,10 @@ fn event_lines(
         let later = chain.events.iter().enumerate().skip(idx + 1);
         later.filter_map(|it| Some((it.1.cause.as_ref().filter(|cause| cause.index == idx)?, it)))
     };
-    let mut groups: Vec<_> = event.groups.iter().map(|it| (&it.group, group_line(it))).collect();
+    let (passive, active): (Vec<_>, Vec<_>) = event.groups.iter().partition(|group| {
+        passive_word(group).is_some() && emitted().all(|(cause, _)| cause.group != group.group)
+    });
+    let mut groups: Vec<_> = active.iter().map(|it| (&it.group, group_line(it))).collect();
     for (cause, _) in emitted() {
         if groups.iter().all(|(name, _)| **name != cause.group) {
             groups.push((&cause.group, format!("{}: not subscribed now", printable(&cause.group))));
@@ -32,10 +38,35 @@ fn event_lines(
     }
     let branches = groups.into_iter().map(|(name, line)| {
         let of_group = emitted().filter(|(cause, _)| cause.group == *name);
-        tree(line, of_group.map(|(_, event)| event_lines(chain, event, marked)).collect())
+        let events = of_group.map(|(_, event)| event_lines(chain, event, marked));
+        let timers = event.pending_timers.iter().filter(|timer| timer.group == *name);
+        let timers =
+            timers.map(|it| vec![format!("timer {}  fires at {}", printable(&it.name), it.due_at)]);
+        tree(line, events.chain(timers).collect())
     });
     let arrow = if marked == Some((&event.topic, &event.id)) { "  ◀" } else { "" };
-    tree(event_line(event) + arrow, branches.collect())
+    let passive = (!passive.is_empty()).then(|| vec![passive_line(&passive)]);
+    tree(event_line(event) + arrow, passive.into_iter().chain(branches).collect())
+}
+
+/// `None` unless the group has settled the event without an effect.
+fn passive_word(group: &GroupDeliveryInfo) -> Option<&'static str> {
+    match group.settled_as? {
+        SettledAs::Skipped => Some("skipped"),
+        SettledAs::Ignored => Some("ignored"),
+        SettledAs::ProbablyIgnored => Some("probably ignored"),
+        SettledAs::Handled | SettledAs::Unknown => None,
+    }
+}
+
+/// For example `ignored by basket, mail; skipped by payment`.
+fn passive_line(groups: &[&GroupDeliveryInfo]) -> String {
+    let mut by_word = BTreeMap::<_, Vec<_>>::new();
+    for group in groups {
+        by_word.entry(passive_word(group).unwrap_or_default()).or_default().push(&*group.group);
+    }
+    let parts = by_word.iter().map(|(word, names)| format!("{word} by {}", names.join(", ")));
+    parts.collect::<Vec<_>>().join("; ")
 }
 
 fn event_line(event: &ChainEventInfo) -> String {
@@ -47,7 +78,11 @@ fn event_line(event: &ChainEventInfo) -> String {
         Some(cause) => format!("+{:.1?}", Duration::from_millis(cause.after_ms)),
         None => stored_at.clone(),
     };
-    format!("{topic} @{position}{key}  {kind}  {time}  id {id}")
+    let publisher = event.published_by.as_ref().map(|it| format!("  by {it}")).unwrap_or_default();
+    match &event.timer {
+        Some(timer) => format!("timer {}{key}  {time}  id {id}", printable(timer)),
+        None => format!("{topic} @{position}{key}  {kind}  {time}{publisher}  id {id}"),
+    }
 }
 
 fn group_line(group: &GroupDeliveryInfo) -> String {
@@ -89,6 +124,31 @@ mod tests {
     fn group(name: &str, state: &str, attempts: Value) -> Value {
         let settled_as = (state == "settled").then_some("handled");
         json!({"group": name, "service": name, "state": state, "settled_as": settled_as, "failed_attempts": 0, "attempt_history": attempts})
+    }
+
+    #[test]
+    fn timers_are_steps_and_skips_share_a_line() {
+        let settled = |(name, how): (&str, &str)| {
+            let mut group = group(name, "settled", json!([]));
+            group["settled_as"] = json!(how);
+            group
+        };
+        let groups = [("a", "skipped"), ("saga", "handled"), ("b", "ignored"), ("c", "skipped")];
+        let mut placed = event("orders", json!(null), json!(groups.map(settled)));
+        placed["published_by"] = json!("web");
+        placed["pending_timers"] = json!([{"group": "saga", "name": "unpaid", "due_at": "night"}]);
+        let cause = json!({"index": 0, "group": "saga", "after_ms": 2_000});
+        let mut fired = event("tidings.timers.saga", cause, json!([]));
+        fired["timer"] = json!("grace");
+        let info = serde_json::from_value(json!({"events": [placed, fired], "gaps": []})).unwrap();
+        let expected = [
+            "orders @0  a.v1  noon  by web  id e",
+            "├─ ignored by b; skipped by a, c",
+            "└─ saga: handled",
+            "   ├─ timer grace  +2.0s  id e",
+            "   └─ timer unpaid  fires at night",
+        ];
+        assert_eq!(chain(&info, None), expected.join("\n"));
     }
 
     /// The group `old` has emitted an event and was removed since. That event must still be shown.

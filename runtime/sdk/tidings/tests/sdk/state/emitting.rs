@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidings::api::ProblemInfo;
+use tidings_admin::ChainOf;
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
@@ -159,4 +160,37 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
     sleep(70.secs()).await;
     assert!(problems(&node, "event_cycle").await.is_empty());
+}
+
+/// Two events of one key set the same timer. Only the second event, which has replaced it, leads to it.
+#[tokio::test(start_paused = true)]
+async fn a_chain_continues_through_timers_in_both_directions() {
+    let node = TestNode::start(|| Player).await;
+    node.publish(ping("timer").with_id("replaced")).await;
+    node.publish(ping("timer").with_id("setter")).await;
+    sleep(2_500.millis()).await;
+    let chain = async |id: &str| node.admin().chain(&ChainOf::Id(id.to_owned())).await.unwrap();
+    let replaced = chain("replaced").await.events;
+    assert_eq!((replaced.len(), replaced[0].pending_timers.len()), (1, 0));
+
+    for id in ["setter", &ids_of_pongs(&node, 2).await[1]] {
+        let events = chain(id).await.events;
+        let steps = events.iter().map(|event| {
+            let cause = event.cause.as_ref().map(|cause| cause.index);
+            (event.timer.as_deref().unwrap_or(&event.kind), cause, event.pending_timers.len())
+        });
+        let expected = [
+            ("ping.v1", None, 0),
+            ("tick", Some(0), 0),
+            ("pong.v1", Some(1), 0),
+            ("tick", Some(1), 1),
+            ("pong.v1", Some(3), 0),
+        ];
+        assert_eq!(steps.collect::<Vec<_>>(), expected, "from {id}");
+        assert_eq!(events[0].id, "setter");
+    }
+
+    sleep(15.secs()).await;
+    let late = chain(&ids_of_pongs(&node, 15).await[14]).await;
+    assert_eq!(late.gaps, ["the chain began more than 10 timers ago"]);
 }
