@@ -19,6 +19,8 @@ pub struct GroupInfo {
     pub node: Option<String>,
     /// `starting`, `running`, `paused`, `blocked`, `restarting`, `draining`, `stopped` or `not_running`.
     pub state: String,
+    /// Whether it runs, and has the problem `failing`.
+    pub is_failing: bool,
     /// Why the group is paused, restarting or stopped.
     pub reason: Option<String>,
     /// `operator` or `read_error`.
@@ -40,8 +42,10 @@ pub struct GroupInfo {
     pub lag: u64,
     /// Age of the oldest unsettled event, by its publisher's clock.
     pub oldest_unsettled_ms: u64,
-    /// Events that a handler finished or skipped, over about 10 s, as the leader counts them.
+    /// Events that a handler finished, over about 10 s, as the leader counts them.
     pub handled_per_second: f64,
+    /// The same for events that a handler skipped.
+    pub skipped_per_second: f64,
     /// The same for events of types without a handler. They are not part of any other figure of handlers.
     pub ignored_per_second: f64,
     /// Run time of recent successful attempts; `None` if there were none.

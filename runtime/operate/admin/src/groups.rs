@@ -22,6 +22,7 @@ use tidings_types::timer::EXPIRY_TYPE;
 use crate::admin::Admin;
 use crate::backlog::runnable;
 use crate::error::{FindError, ForgetError, RemoveError};
+use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::recorder::unreadable_states::UnreadableSummary;
 use crate::view::ClusterView;
@@ -336,6 +337,7 @@ impl Admin {
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
         let backlog = view.backlog(group.name.as_str());
         info.backlog = backlog.map(|it| BacklogInfo { runnable: runnable(&info, &it), ..it });
+        info.is_failing = is_failing(&info);
         info
     }
 
@@ -345,6 +347,7 @@ impl Admin {
         let handler_ms = |(p50, p99)| HandlerMsInfo { p50: ms(p50), p99: ms(p99) };
         info.handler_ms = delivery.duration_us.map(handler_ms);
         info.handled_per_second = delivery.handled_per_second;
+        info.skipped_per_second = delivery.skipped_per_second;
         info.ignored_per_second = delivery.ignored_per_second;
         info.consecutive_failures = delivery.consecutive_failures;
         // Without an event to deliver, an automatic pause has no effect.

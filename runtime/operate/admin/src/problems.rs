@@ -75,6 +75,13 @@ pub(crate) fn problems(
     problems
 }
 
+/// Whether a group runs, and has the problem `failing`.
+pub(crate) fn is_failing(group: &GroupInfo) -> bool {
+    let unknown = BacklogInfo::default();
+    let backlog = group.backlog.as_ref().unwrap_or(&unknown);
+    group.state == "running" && GroupProblems { group, backlog, lag: group.lag }.failing().is_some()
+}
+
 /// That a group has no consumer is no problem of its own if another problem says why its service handles nothing.
 pub(crate) fn drop_explained(problems: &mut Vec<ProblemInfo>) {
     let causes = problems.iter().filter(|problem| problem.severity == 4);
@@ -305,7 +312,8 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
 fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
     let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
     (0 < n_dead).then(|| ProblemInfo {
-        detail: "Stored with payload and error. Fix the cause, then redrive them.".to_owned(),
+        detail: "Each is stored with its payload and its error. Open one to see its remedy."
+            .to_owned(),
         command: "tidings dead ls".to_owned(),
         ..problem(1, "dead_letters", count(n_dead, "dead letter", "dead letters"))
     })

@@ -130,6 +130,7 @@ impl Recorder {
             match outcome_text(&outcome.result) {
                 Some(("failed", _)) if asks_to_wait(&outcome.result) => {}
                 Some(("failed" | "dead", _)) => summary.failed(outcome.attempt, at_ms),
+                Some(("skipped", _)) => summary.skipped(now),
                 Some(("ignored", _)) => summary.ignored(now),
                 Some(_) => summary.succeeded(outcome.duration, now),
                 None => {}

@@ -165,7 +165,7 @@ impl GroupProblems<'_> {
         Some(ProblemInfo { node, since, command, ..self.problem(3, "blocking", title, detail) })
     }
 
-    fn failing(&self) -> Option<ProblemInfo> {
+    pub(super) fn failing(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, service, lag, redriven, consecutive_failures, .. } = self.group;
         // Once all failed events are dead letters, nothing is failing any more.
         if lag + redriven == 0 {

@@ -63,6 +63,8 @@ pub(crate) struct AttemptSummary {
     durations: RecentDurations,
     /// Successful attempts.
     handled: RecentRate,
+    /// Skips are no work, so they are part of neither the rate nor the durations.
+    skipped: RecentRate,
     /// Events of types without a handler. They say nothing about the health of the handlers.
     ignored: RecentRate,
     /// First attempts that have failed since the last success.
@@ -84,6 +86,7 @@ pub(crate) struct DeliverySummary {
     /// Run time of recent successful attempts: 50th and 99th percentile.
     pub(crate) duration_us: Option<(u64, u64)>,
     pub(crate) handled_per_second: f64,
+    pub(crate) skipped_per_second: f64,
     pub(crate) ignored_per_second: f64,
     pub(crate) cycle: Option<Cycle>,
     pub(crate) duplicate: Option<EmittedDuplicate>,
@@ -94,6 +97,11 @@ impl AttemptSummary {
     pub(crate) fn succeeded(&mut self, duration: Duration, now: Duration) {
         self.durations.add(duration);
         self.handled.add(now);
+        self.n_failed = 0;
+    }
+
+    pub(crate) fn skipped(&mut self, now: Duration) {
+        self.skipped.add(now);
         self.n_failed = 0;
     }
 
@@ -161,6 +169,7 @@ impl GroupRecord {
             consecutive_failures: attempts.n_failed,
             duration_us: micros(50).zip(micros(99)),
             handled_per_second: attempts.handled.per_second(now),
+            skipped_per_second: attempts.skipped.per_second(now),
             ignored_per_second: attempts.ignored.per_second(now),
             cycle: self.cycles.summary(now),
             duplicate: self.duplicates.summary(now),

@@ -53,10 +53,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let Found { history, chain } = &found;
     let place = format!("{}@{}", history.topic, history.event.position());
     match history.groups.iter().find(|group| group.state == "dead") {
-        Some(GroupDeliveryInfo { group, .. }) => output.next(&[
-            &format!("tidings dead show {group} {place}"),
-            &format!("tidings dead redrive {group} {place}"),
-        ]),
+        Some(GroupDeliveryInfo { group, .. }) => {
+            output.next(&[&format!("tidings dead show {group} {place}")])
+        }
         None => suggest(output, chain, Some(&history.event.id)),
     }
     Ok(())

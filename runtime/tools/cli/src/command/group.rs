@@ -257,7 +257,7 @@ fn cells(group: &GroupInfo) -> Vec<String> {
         group.subscriptions.iter().map(|subscription| subscription.topic.as_str()).collect();
     vec![
         group.name.clone(),
-        group.state.clone(),
+        if group.is_failing { "failing".to_owned() } else { group.state.clone() },
         group.workers.to_string(),
         count(group.restarts),
         count(group.lag),

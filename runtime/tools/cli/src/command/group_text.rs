@@ -66,7 +66,7 @@ fn backlog(backlog: &BacklogInfo) -> Vec<String> {
     let mut lines = Vec::new();
     if 0 < backlog.events + backlog.unread {
         lines.push(format!(
-            "read and not settled: {} of at most {}   not read yet: {}   in memory: {} of {} KiB",
+            "pending: {} in delivery (limit: {}), and {} more in the log   memory: {} of {} KiB",
             count_noun(backlog.events, "event"),
             count(backlog.events_max),
             count(backlog.unread),
