@@ -344,7 +344,9 @@ fn is_token(token: &Secret) -> bool {
 }
 
 fn is_server(url: &str) -> bool {
-    let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
-    let host = host.map(|host| host.trim_end_matches('/'));
-    host.is_some_and(|host| !host.is_empty() && !host.contains(['/', '?', '#', ' ', '@']))
+    // Behind a reverse proxy, a path can follow the host.
+    let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    rest.is_some_and(|rest| {
+        !rest.is_empty() && !rest.starts_with('/') && !rest.contains(['?', '#', ' ', '@'])
+    })
 }

@@ -16,8 +16,8 @@ use flate2::write::GzEncoder;
 use crate::error_codes;
 use crate::problem::Problem;
 
-/// Where browsers are sent to.
-const HOME: &str = "/ui/";
+/// Where browsers are sent to from `/` and `/ui`. It is relative, so it keeps the path prefix of a reverse proxy.
+const HOME: &str = "ui/";
 pub(crate) const INDEX: &str = "index.html";
 
 /// The page may load only its own files, and may not turn text into HTML or code. So markup in an

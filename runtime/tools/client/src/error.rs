@@ -30,7 +30,10 @@ impl ClientError {
     pub fn is_outcome_unknown(&self) -> bool {
         match self {
             Self::TimedOut { .. } | Self::Lost { .. } => true,
-            Self::Refused(problem) => problem.retry == "unknown" || problem.status == 504,
+            // A reverse proxy also answers 502 if the node dies after it has got the request.
+            Self::Refused(problem) => {
+                problem.retry == "unknown" || matches!(problem.status, 502 | 504)
+            }
             Self::Unreachable { .. } | Self::NotUnderstood { .. } => false,
         }
     }
@@ -40,7 +43,10 @@ impl ClientError {
 pub(crate) fn parse_problem(status: u16, body: &[u8]) -> Problem {
     let problem = serde_json::from_slice(body).unwrap_or_else(|_| {
         let status = hyper::StatusCode::from_u16(status).unwrap_or_default();
-        let detail = format!("{status}: {}", String::from_utf8_lossy(body).trim());
+        let detail = match String::from_utf8_lossy(body).trim() {
+            page if page.starts_with('<') => format!("{status}, from a proxy or a web server"),
+            text => format!("{status}: {text}"),
+        };
         Problem { detail, ..Problem::default() }
     });
     Problem { status, ..problem }
@@ -56,5 +62,8 @@ mod tests {
         let problem = parse_problem(502, b"upstream is down\n");
         assert_eq!(problem.to_string(), "502 Bad Gateway: upstream is down");
         assert_eq!((problem.status, problem.code.as_str()), (502, ""));
+        let page = ClientError::Refused(Box::new(parse_problem(502, b"<html></html>")));
+        assert_eq!(page.to_string(), "502 Bad Gateway, from a proxy or a web server");
+        assert!(page.is_outcome_unknown());
     }
 }

@@ -24,6 +24,8 @@ pub(crate) async fn live(api: Api, _: Call<Watch>) -> ApiResult {
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream")),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        // Otherwise nginx holds ticks back until its buffer is full.
+        (header::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
     untyped((headers, body))
 }
