@@ -11,6 +11,7 @@ use tidings_types::layout::command::PoisonEvent;
 use tidings_types::name::TopicName;
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc::UnboundedSender;
+use tracing::warn;
 
 use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
@@ -140,21 +141,27 @@ impl<'a> LeaseTable<'a> {
         Ok(state)
     }
 
-    /// The open events of the leases that have expired.
-    pub(super) fn expired_events(&self, now: Duration) -> Vec<PoisonEvent> {
+    /// The open events of the leases that have expired while their client was silent. A client that still reports on
+    /// other leases has not crashed: it has lost a response, or has had no time to read it.
+    pub(super) fn crash_suspects(&self, reported_at: Duration, now: Duration) -> Vec<PoisonEvent> {
         let suspect = |event: &LeasedEvent| {
             let Delivery { topic, offset, n_crashes, .. } = event.delivery;
             PoisonEvent { group: self.member.group, topic, offset, n_crashes }
         };
         let expired = self.leases.values().filter(|lease| lease.expires_at <= now);
-        expired.flat_map(OpenLease::open_events).map(suspect).collect()
+        let silence = |lease: &OpenLease| lease.duration.min(DISCONNECTED_LEASE) / 2;
+        let abandoned = expired.filter(|lease| reported_at + silence(lease) < lease.expires_at);
+        abandoned.flat_map(OpenLease::open_events).map(suspect).collect()
     }
 
     /// Ends the leases that have expired. A single event has failed an attempt, but the node cannot know which event
     /// of a run has started.
     pub(super) fn expire(&mut self, now: Duration) {
-        let workers = self.member.consumer.plan.workers;
-        let outcome = |lease: &OpenLease| match workers {
+        let Consumer { group, plan, .. } = &**self.member.consumer;
+        for lease in self.leases.values().filter(|lease| lease.expires_at <= now) {
+            warn!(%group, instance = %self.member.instance.id(), n_events = lease.open.len(), "a lease has expired");
+        }
+        let outcome = |lease: &OpenLease| match plan.workers {
             Some(_) => Outcome::Release,
             None => Outcome::Timeout(format!(
                 "the lease expired: no report came for {:?}",

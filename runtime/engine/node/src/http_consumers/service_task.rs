@@ -104,6 +104,7 @@ async fn serve(
     let (doorbell, mut rung) = unbounded_channel();
     let mut service = Service {
         member,
+        hosted,
         table: LeaseTable::new(member, doorbell),
         n_removals: instance.shared.groups.n_removals(group),
         is_restarted,
@@ -146,6 +147,7 @@ async fn serve(
 /// A consumer that has joined its group.
 struct Service<'a> {
     member: &'a Membership<'a>,
+    hosted: &'a HostedInstance,
     table: LeaseTable<'a>,
     /// The removals of the instance from the group, as of the last step.
     n_removals: u64,
@@ -187,6 +189,7 @@ impl Service<'_> {
             Request::Lease { terms, holder, reply } => self.table.wait((reply, holder), terms, now),
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
             Request::Report { number, outcomes, holder, reply } => {
+                self.hosted.reported_at.send_replace(now);
                 drop(reply.send(self.table.report((number, holder), outcomes, now)));
             }
             Request::Stop(state) => {
@@ -210,7 +213,7 @@ impl Service<'_> {
     }
 
     async fn check(&mut self, now: Duration) {
-        self.report_expired(now).await;
+        self.report_crash(now).await;
         let has_caught_up = self.table.is_catching_up && self.has_caught_up().await;
         let _guard = AbortOnPanic { actor: "leases" };
         self.table.expire(now);
@@ -228,15 +231,12 @@ impl Service<'_> {
 
     /// If a client with workers lets a lease expire, it has crashed, and any open event may be the cause. The log must
     /// know that before these events return, so that they are delivered alone.
-    async fn report_expired(&self, now: Duration) {
-        let (Membership { node, instance, consumer, .. }, events) =
-            (self.member, self.table.expired_events(now));
-        if events.is_empty() {
-            return;
-        }
-        warn!(group = %consumer.group, instance = %instance.id(), n_events = events.len(), "a lease has expired");
+    async fn report_crash(&self, now: Duration) {
+        let Membership { node, instance, consumer, .. } = self.member;
+        let events = self.table.crash_suspects(*self.hosted.reported_at.borrow(), now);
         // Without a leader, the reports of a healthy client may have failed. A client that stops blames no event.
-        if consumer.plan.workers.is_none()
+        if events.is_empty()
+            || consumer.plan.workers.is_none()
             || self.stop.is_some()
             || !instance.shared.member_lease.is_valid(now)
         {

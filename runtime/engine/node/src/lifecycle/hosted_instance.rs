@@ -15,7 +15,7 @@ use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -49,6 +49,8 @@ pub struct ClientIdentity {
 #[derive(Debug)]
 pub(crate) struct HostedInstance {
     pub(crate) handle: NodeHandle,
+    /// When its client has last sent a report, for any of its services.
+    pub(crate) reported_at: watch::Sender<Duration>,
     /// Its receiver is dropped if the instance ends first.
     is_needed: oneshot::Sender<()>,
 }
@@ -81,7 +83,7 @@ impl HostedInstance {
         info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
         let (handle, (is_needed, dropped)) = (actors.handle.clone(), oneshot::channel());
         node.core().spawn(run(node.clone(), actors, client, dropped));
-        Ok(Self { handle, is_needed })
+        Ok(Self { handle, reported_at: watch::Sender::default(), is_needed })
     }
 
     /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.
