@@ -203,6 +203,20 @@ async fn events_do_not_overtake_a_refused_request() {
     running.stop().await;
 }
 
+impl Request for Placed {
+    type Reply = ();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_for_a_reply_is_refused() {
+    let cluster = cluster(1);
+    let dir = TempDir::new().expect("a temporary directory can be created");
+    let running = start(Node::with(config(&dir, &cluster.bootstrap_servers()))).await;
+    let asked = running.publisher().ask("shop", &Placed { id: "a".to_owned() }, LIMIT).await;
+    assert_eq!(asked, Err(AskError::AtBroker { group: "shop".to_owned(), topic: "orders" }));
+    running.stop().await;
+}
+
 /// Writes to the topic `source`, as another program would.
 fn produce<'a>(brokers: &str, payloads: impl IntoIterator<Item = &'a str>) {
     let mut config = ClientConfig::new();
