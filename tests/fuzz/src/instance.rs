@@ -17,6 +17,7 @@ use tidings_core::worker_batches::{
 };
 use tidings_types::codec::decode;
 use tidings_types::event::NewEvent;
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, Token, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::FailureClass;
@@ -316,7 +317,10 @@ impl Attacker<'_> {
         let mut types = || {
             let bits = self.byte();
             let types = ["a.v1", "a.v2", "b.v1", "*", EXPIRY_TYPE].into_iter().enumerate();
-            types.filter(|(bit, _)| bits >> bit & 1 == 1).map(|(_, name)| name.to_owned()).collect()
+            types
+                .filter(|(bit, _)| bits >> bit & 1 == 1)
+                .map(|(_, name)| EventFilter::of_type(name))
+                .collect()
         };
         let (handled, ignored, batched) = (Some(types()), types(), types());
         let batching =

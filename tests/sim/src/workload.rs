@@ -1,14 +1,15 @@
 //! Workload of a run: its keys and event types, how handlers treat them, and service settings.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::Duration;
 
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
+use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
+use crate::plan::topic_name;
 use crate::rng::SimRng;
 use crate::workers::HANDLER_TIMEOUT;
 
@@ -35,6 +36,11 @@ pub(crate) enum EventType {
 }
 
 impl EventType {
+    /// This type in the topic with this number.
+    pub(crate) fn filter(self, topic: u32) -> EventFilter {
+        EventFilter::new((&topic_name(topic)).into(), self.name())
+    }
+
     /// The types that the new version handles.
     pub(crate) const DECLARED: [Self; 3] = [Self::Happened, Self::Charged, Self::Added];
     /// The types that each version of a stateful service handles, too.
@@ -276,10 +282,10 @@ impl Workload {
     }
 
     pub(crate) fn declaration(&self, version: Version, is_stateful: bool) -> Declaration {
-        let names = |is_named: &dyn Fn(EventType) -> bool| -> BTreeSet<String> {
+        let names = |is_named: &dyn Fn(EventType) -> bool| -> EventFilters {
             let timers = EventType::TIMERS.into_iter().filter(|_| is_stateful);
             let types = EventType::DECLARED.into_iter().chain(timers).filter(|it| is_named(*it));
-            types.map(|it| it.name().to_owned()).collect()
+            types.map(|it| EventFilter::of_type(it.name())).collect()
         };
         let tenant_limit = TenantLimit { separator: ':', limit: self.tenant_limit };
         Declaration {

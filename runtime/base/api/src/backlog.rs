@@ -1,6 +1,7 @@
 //! Which keys and tenants of a group wait, and why.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::filter::EventFilter;
 
 use crate::text::printable;
 
@@ -82,6 +83,9 @@ pub struct WaitInfo {
     /// The event type, if the reason is `circuit_breaker` or `no_handler`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
+    /// For `no_handler`, the topic or the pattern of that handler. The type of a catch-all is `*`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
     /// For people: the words that follow "waits for".
     pub text: String,
 }
@@ -190,7 +194,13 @@ impl WaitInfo {
             }
             WaitReason::Read => "a read from the log",
         };
-        Self { reason, kind: kind.map(str::to_owned), text: text.to_owned() }
+        Self { reason, kind: kind.map(str::to_owned), topic: None, text: text.to_owned() }
+    }
+
+    /// No running process has the handler with this filter.
+    pub fn no_handler(filter: &EventFilter) -> Self {
+        let (kind, topic) = (Some(filter.kind().to_owned()), Some(filter.topic.to_string()));
+        Self { kind, topic, ..Self::new(WaitReason::NoHandler, Some(&filter.to_string())) }
     }
 }
 

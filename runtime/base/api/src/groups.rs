@@ -63,6 +63,10 @@ pub struct GroupInfo {
     /// Redriven events that are not settled yet.
     pub redriven: u64,
     pub subscriptions: Vec<SubscriptionInfo>,
+    /// Its topic patterns, such as `orders.*`. Their present topics are among the subscriptions.
+    pub patterns: Vec<String>,
+    /// `None` unless it has patterns.
+    pub pattern_scope: Option<PatternScopeInfo>,
     /// Which keys and tenants wait, and why. `None` while the leader cannot be asked.
     pub backlog: Option<BacklogInfo>,
     /// The event types that a version of its service has handled. Their events wait while no running
@@ -72,10 +76,27 @@ pub struct GroupInfo {
     pub keyed_state: Option<KeyedStateInfo>,
 }
 
-/// An event type that a group remembers.
+/// How far the topic patterns of a group reach.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PatternScopeInfo {
+    /// The valid credentials with which its service has started.
+    pub credentials: Vec<String>,
+    /// The parts of the patterns that all of these credentials allow.
+    pub allowed: Vec<String>,
+    /// The allowed topics that the group does not read, because of a limit or a share of subscriptions.
+    pub topics_without_room: u64,
+    /// The matching topics that it does not read, because only some of the credentials allow them.
+    pub topics_disputed: u64,
+}
+
+/// An event type that a group remembers for a topic or a pattern.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct EventTypeInfo {
+    /// A name or a pattern.
+    pub topic: String,
+    /// `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
     /// The running nodes that have a handler for the type.
@@ -89,6 +110,8 @@ pub struct EventTypeInfo {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ForgetInfo {
     pub group: String,
+    /// The topics and patterns for which the type is forgotten.
+    pub topics: Vec<String>,
     #[serde(rename = "type")]
     pub kind: String,
     /// Keys whose next event has this type, as far as the leader has read.
@@ -237,6 +260,9 @@ pub struct GroupLimits {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ForgetRequest {
+    /// A name or a pattern, as the group shows it. Without it, the type is forgotten for all topics.
+    pub topic: Option<String>,
+    /// `*` for a catch-all.
     #[serde(rename = "type")]
     pub kind: String,
     /// Only checks, and changes nothing.

@@ -59,8 +59,9 @@ routes! {
     "topics" {
         /// List the topics.
         ListTopics() = GET "/v1/topics" for Operator => 200, json Vec<TopicInfo>;
-        /// Create a topic. The status is 200 if the topic existed.
-        CreateTopic() = POST "/v1/topics" for Operator, body NewTopic => 200 | 201, json TopicInfo;
+        /// Create a topic. The status is 200 if the topic existed. A credential must be allowed to publish to it, and
+        /// learns nothing of its other users.
+        CreateTopic() = POST "/v1/topics" for Credential, body NewTopic => 200 | 201, json TopicInfo;
         /// Show a topic.
         ShowTopic(topic) = GET "/v1/topics/{topic}" for Operator => 200, json TopicInfo;
         /// Change the retention of a topic. Settings that are missing stay as they are.
@@ -84,7 +85,8 @@ routes! {
         ResumeGroup(group) = POST "/v1/groups/{group}/resume" for Operator, body Empty => 200, json GroupInfo;
         /// Move the position of a group on a topic.
         Seek(group) = POST "/v1/groups/{group}/seek" for Operator, body SeekRequest => 200, json SeekInfo;
-        /// Make a group without members stop reading a topic.
+        /// Make a group without members stop reading a topic. A pattern such as `orders.*` can be given up as soon as no
+        /// member has it.
         Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for Operator,
             query DryRunQuery => 200, json SubscriptionInfo;
         /// Make a group forget an event type.

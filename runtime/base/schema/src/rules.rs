@@ -166,7 +166,7 @@ impl TopicRules {
             return None;
         }
         let known =
-            schemas.iter().map(|it| &it.event_type).chain(readers.iter().flat_map(|it| &*it.types));
+            schemas.iter().map(|it| &it.event_type).chain(readers.iter().flat_map(|it| &it.types));
         let nearest = meter::allow_slow_work().then(|| nearest(event_type, known))?;
         let is_close = nearest.is_some_and(|(distance, known)| {
             distance <= TYPO_DISTANCE_MAX

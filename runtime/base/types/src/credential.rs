@@ -8,7 +8,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::name::{BadName, CredentialName, GroupName, TopicName, service_of};
+use crate::name::{
+    BadName, CredentialName, GroupName, INTERNAL_PREFIX, TIMER_TOPIC_PREFIX, TopicName, service_of,
+};
 
 /// A credential, as the replicated state keeps it. It does not contain the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +89,15 @@ impl Permissions {
         })
     }
 
+    /// The parts of a pattern that it may read in a group: `orders.*` of `*`, if it may read only `orders.*`.
+    pub fn allowed_parts<'a>(
+        &'a self,
+        group: &GroupName,
+        pattern: &'a TopicPattern,
+    ) -> impl Iterator<Item = &'a TopicPattern> + use<'a> {
+        self.topics_of(group).into_iter().flatten().filter_map(|it| it.intersection(pattern))
+    }
+
     /// Whether it may publish to the topic, or read the topic in one of its groups.
     pub fn may_use(&self, topic: &TopicName) -> bool {
         self.may_publish(topic) || self.consume.keys().any(|group| self.may_consume(group, topic))
@@ -108,6 +119,52 @@ impl Permissions {
 pub struct TopicPattern(String);
 
 impl TopicPattern {
+    /// `*`.
+    pub fn all() -> Self {
+        Self("*".to_owned())
+    }
+
+    /// Stands for the timer topic of a group, which can read no timer topic but its own.
+    pub fn timers() -> Self {
+        Self(TIMER_TOPIC_PREFIX.to_owned())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The text before the `*`, unless the pattern is a name.
+    pub fn prefix(&self) -> Option<&str> {
+        self.0.strip_suffix('*')
+    }
+
+    /// Whether it stands for internal topics only.
+    pub fn is_internal(&self) -> bool {
+        self.0.starts_with(INTERNAL_PREFIX)
+    }
+
+    /// Whether a handler with this pattern takes the events of a topic, or of all topics of another pattern. A topic
+    /// is given by its [shown](TopicName::shown) name.
+    pub fn includes(&self, topic: &str) -> bool {
+        Self::text_includes(&self.0, topic)
+    }
+
+    /// [`includes`](Self::includes) for the text of a pattern.
+    #[inline]
+    pub fn text_includes(pattern: &str, topic: &str) -> bool {
+        if topic.starts_with(INTERNAL_PREFIX) {
+            return pattern == TIMER_TOPIC_PREFIX;
+        }
+        pattern
+            .strip_suffix('*')
+            .map_or_else(|| pattern == topic, |prefix| topic.starts_with(prefix))
+    }
+
+    /// The topics that both patterns match. If two patterns overlap, one includes the other.
+    fn intersection<'a>(&'a self, other: &'a Self) -> Option<&'a Self> {
+        if self.includes(&other.0) { Some(other) } else { other.includes(&self.0).then_some(self) }
+    }
+
     /// The topic, unless the pattern is a prefix.
     pub fn name(&self) -> Option<TopicName> {
         TopicName::new(self.0.clone()).ok()
@@ -116,7 +173,7 @@ impl TopicPattern {
     /// No pattern matches an internal topic, or the copy of a topic that a broker stores.
     pub fn matches(&self, topic: &TopicName) -> bool {
         let name = topic.as_str();
-        match self.0.strip_suffix('*') {
+        match self.prefix() {
             _ if topic.is_internal() => false,
             Some(prefix) => name.starts_with(prefix) && name == topic.shown(),
             None => self.0 == name,
@@ -139,6 +196,12 @@ impl FromStr for TopicPattern {
 
     fn from_str(pattern: &str) -> Result<Self, BadName> {
         pattern.to_owned().try_into()
+    }
+}
+
+impl From<&TopicName> for TopicPattern {
+    fn from(topic: &TopicName) -> Self {
+        Self(topic.shown().to_owned())
     }
 }
 
@@ -183,6 +246,13 @@ pub enum Forbidden {
          topics; choose another name"
     )]
     InternalTopic { topic: TopicName },
+    #[error(
+        "credential {credential} may read no topic of {pattern} in the group {group}; an operator can \
+         allow it with `tidings credential allow {credential} --consume '{group}={pattern}'`"
+    )]
+    Pattern { credential: CredentialName, group: String, pattern: TopicPattern },
+    #[error("the pattern {pattern} can match nothing, because internal topics are closed")]
+    InternalPattern { pattern: TopicPattern },
 }
 
 impl Forbidden {

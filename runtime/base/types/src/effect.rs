@@ -5,11 +5,12 @@
 
 mod refused;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::duplicate::Duplicate;
+use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
 use crate::layout::records::Event;
@@ -55,7 +56,7 @@ pub enum Effect {
     Accepted(Accepted),
     /// A topic was created.
     TopicCreated { topic: TopicId, name: TopicName },
-    /// A group was created or subscribed to more topics, or its event types changed.
+    /// A group was created, or its topics or event types changed.
     GroupChanged(GroupSnapshot),
     /// A group's members changed, and with them its epoch.
     MembersChanged {
@@ -169,8 +170,10 @@ pub struct GroupSnapshot {
     pub group: GroupId,
     pub name: GroupName,
     pub subscriptions: Vec<SubscriptionSnapshot>,
-    /// The event types, with their versions, that some version of the group's service handles.
-    pub types: BTreeSet<String>,
+    /// The topics of the subscriptions.
+    pub topic_names: BTreeMap<TopicId, TopicName>,
+    /// The events that some version of the group's service handles.
+    pub filters: EventFilters,
     /// Failures, transactions and dead letters of other epochs are refused.
     pub epoch: GroupEpoch,
     pub members: Vec<(NodeId, Incarnation)>,

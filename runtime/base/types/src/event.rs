@@ -108,6 +108,11 @@ impl NewEvent<'_> {
     }
 }
 
+/// The type of the event of a timer that an author has named.
+pub const TIMER_TYPE: &str = "tidings.timer.v1";
+/// The type of the event that deletes a row. Every stateful service handles it, and no other service.
+pub const EXPIRY_TYPE: &str = "tidings.expiry.v1";
+
 /// An event type without its version: `user.signed_up` for `user.signed_up.v1`. A type without a
 /// version is returned as it is.
 pub fn kind_without_version(kind: &str) -> &str {

@@ -34,6 +34,8 @@ pub mod key;
 
 pub mod event;
 
+pub mod filter;
+
 pub mod duplicate;
 
 pub mod store;

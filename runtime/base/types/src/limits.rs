@@ -254,7 +254,9 @@ pub const GROUPS_MAX: usize = 10_000;
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
 /// Subscriptions of all groups.
 pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
-/// Event types that one group remembers.
+/// Topic patterns, such as `orders.*`, of one group.
+pub const GROUP_PATTERNS_MAX: usize = 100;
+/// Event types that one group remembers. A type counts once for each topic or pattern.
 pub const GROUP_TYPES_MAX: usize = 2_000;
 /// Event types that all groups together remember.
 pub const ALL_TYPES_MAX: usize = 100_000;

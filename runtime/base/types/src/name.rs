@@ -171,7 +171,7 @@ name!(
 );
 
 /// The names of [internal topics](TopicName::is_internal) begin with this.
-const INTERNAL_PREFIX: &str = "tidings.";
+pub(crate) const INTERNAL_PREFIX: &str = "tidings.";
 /// The name of a [timer topic](GroupName::timer_topic) begins with this and a dot.
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 

@@ -99,13 +99,14 @@ impl RegisteredSchema {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicReader {
     pub group: GroupName,
-    /// The types that it handles, on any of its topics. Empty if it takes events of every type.
-    pub types: Arc<BTreeSet<String>>,
+    /// The types that it names for this topic.
+    pub types: BTreeSet<String>,
+    pub takes_every_type: bool,
 }
 
 impl TopicReader {
     pub fn handles(&self, event_type: &str) -> bool {
-        self.types.is_empty() || self.types.contains(event_type)
+        self.takes_every_type || self.types.contains(event_type)
     }
 }
 

@@ -6,12 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::event::{EXPIRY_TYPE, TIMER_TYPE};
 use crate::layout::row::RowTimer;
-
-/// The type of the event of a timer that an author has named.
-pub const TIMER_TYPE: &str = "tidings.timer.v1";
-/// The type of the event that deletes a row. Every stateful service handles it, and no other service.
-pub const EXPIRY_TYPE: &str = "tidings.expiry.v1";
 
 /// The payload of both types, as JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

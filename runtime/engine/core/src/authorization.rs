@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::effect::{BatchReply, Refused};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::acks::{FailureClass, cut_message};
@@ -22,9 +23,7 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply;
-use tidings_types::limits::{
-    CREDENTIAL_INSTANCES_MAX, GROUP_TYPES_MAX, ID_BYTES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
-};
+use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::schema::SchemaOwner;
 
@@ -133,6 +132,17 @@ impl<'a> Principal<'a> {
         Ok(())
     }
 
+    /// The replicated state keeps patterns within the credential. A pattern wholly outside of it is a mistake.
+    fn check_patterns(&self, group: &GroupName, filters: &EventFilters) -> Result<(), Forbidden> {
+        let mut patterns = filters.patterns().into_iter().filter(|it| !it.is_internal());
+        let outside =
+            patterns.find(|it| self.permissions.allowed_parts(group, it).next().is_none());
+        outside.cloned().map_or(Ok(()), |pattern| {
+            let group = service_of(group.as_str()).0.to_owned();
+            Err(Forbidden::Pattern { credential: self.credential.clone(), group, pattern })
+        })
+    }
+
     fn check_command(&self, command: &mut Command) -> Result<(), Refused> {
         let check_own = |process| match process == self.process {
             true => Ok(()),
@@ -146,6 +156,7 @@ impl<'a> Principal<'a> {
             Command::Schedule { records } => self.check_section(&Bytes::copy_from_slice(records)),
             Command::CreateGroup { name, topics, start, types } => {
                 self.check_group(name, topics.iter())?;
+                self.check_patterns(name, types.filters())?;
                 let is_for_one_member =
                     *start == GroupStart::Replay || matches!(types, DeclaredTypes::Replace(_));
                 match name.owner() {
@@ -324,11 +335,12 @@ impl<'a> Principal<'a> {
 }
 
 fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
-    let Declaration { handled, ignored, batched, batching, .. } = declaration;
-    let fits = handled.iter().chain([ignored, batched]).all(|types| {
-        types.len() <= GROUP_TYPES_MAX && types.iter().all(|name| name.len() <= ID_BYTES_MAX)
-    });
-    if fits && batching.wait <= DURATION_MAX { Ok(()) } else { Err(BadMessage::InvalidDeclaration) }
+    let fits = declaration.filter_sets().all(EventFilters::is_within_limits);
+    if fits && declaration.batching.wait <= DURATION_MAX {
+        Ok(())
+    } else {
+        Err(BadMessage::InvalidDeclaration)
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Backlog: which events of a group wait at the leader, and why. For operators.
 
 use serde::{Deserialize, Serialize};
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::offset::Offset;
 
@@ -55,7 +56,7 @@ pub enum WaitReason {
     /// The retry is due, but the circuit breaker of this event type is open.
     CircuitBreaker { event_type: String },
     /// A version of the service has declared this event type, and no running member accepts it.
-    NoHandler { event_type: String },
+    NoHandler(EventFilter),
     /// The event becomes a dead letter, and the quota of dead letters is used up.
     DeadLetterQuota,
     /// The event makes the state of its key larger, and the group has reached its limit or its share of the disk.

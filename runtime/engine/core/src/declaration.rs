@@ -3,24 +3,24 @@
 //! Members of one group can run different versions of their service, so each member has its own
 //! declaration. The leader keeps declarations in memory only: members repeat them in each session.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::filter::EventFilters;
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
 use tidings_types::timer::EXPIRY_TYPE;
 
 /// The event types and limits of one member's service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
-    /// The event types that the service has a handler for. `None` if it handles every type, as a
+    /// The events that the service has a handler for. `None` if it handles every event, as a
     /// bridge does.
-    pub handled: Option<BTreeSet<String>>,
-    /// The event types that the service acknowledges without a handler, on purpose.
-    pub ignored: BTreeSet<String>,
-    /// The event types whose handler takes several events in one call.
-    pub batched: BTreeSet<String>,
+    pub handled: Option<EventFilters>,
+    /// The events that the service acknowledges without a handler, on purpose.
+    pub ignored: EventFilters,
+    /// The events whose handler takes several events in one call.
+    pub batched: EventFilters,
     /// Size and wait of the batches for these handlers.
     pub batching: Batching,
     /// The limit of the whole group.
@@ -64,27 +64,28 @@ impl Default for Batching {
 }
 
 impl Declaration {
-    /// Whether the service has a handler for this type.
-    pub fn handles(&self, event_type: &str) -> bool {
-        self.handled.as_ref().is_none_or(|handled| handled.contains(event_type))
+    /// Whether a handler of the service gets an event. An ignored type reaches no catch-all.
+    pub fn handles(&self, topic: &str, event_type: &str) -> bool {
+        let Some(handled) = &self.handled else { return true };
+        let filter = handled.find(topic, event_type);
+        filter.is_some_and(|it| it.event_type.is_some() || !self.ignored.matches(topic, event_type))
     }
 
     /// Whether the service keeps state per key.
     pub fn is_stateful(&self) -> bool {
-        self.handled.as_ref().is_some_and(|handled| handled.contains(EXPIRY_TYPE))
+        self.handled.as_ref().is_some_and(|it| !it.with_type(Some(EXPIRY_TYPE)).is_empty())
     }
 
-    /// Whether a batch that starts with this type is formed for a handler of batches. A service
-    /// that has such a handler and takes every type, or does not handle this type, gets such a
+    /// Whether a batch that starts with this event is formed for a handler of batches. A service
+    /// that has such a handler and takes every event, or does not handle this event, gets such a
     /// batch too.
-    pub fn is_batched(&self, event_type: &str) -> bool {
-        let is_handled = self.handled.as_ref().is_some_and(|it| it.contains(event_type));
-        self.batched.contains(event_type) || (!self.batched.is_empty() && !is_handled)
+    pub fn is_batched(&self, topic: &str, event_type: &str) -> bool {
+        let filter = || self.handled.as_ref()?.find(topic, event_type);
+        !self.batched.is_empty() && filter().is_none_or(|it| self.batched.position(it).is_some())
     }
 
-    /// Whether the service handles this type or ignores it on purpose.
-    pub fn accepts(&self, event_type: &str) -> bool {
-        self.handles(event_type) || self.ignored.contains(event_type)
+    pub(crate) fn filter_sets(&self) -> impl Iterator<Item = &EventFilters> {
+        self.handled.iter().chain([&self.ignored, &self.batched])
     }
 }
 

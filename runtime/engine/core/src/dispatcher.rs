@@ -27,7 +27,8 @@
 //!   outcome. After a dead letter, that outcome must be committed. A failing key blocks no other
 //!   key.
 //! - A key is in one batch at a time, unless a committed command has removed its member.
-//! - An event of a declared type goes only to a member that handles it or ignores it on purpose.
+//! - An event that a version of the service has declared, by its topic and type, goes only to a member that handles it
+//!   or ignores it on purpose.
 //! - Events in memory stay within the [`limits`](tidings_types::limits).
 
 #[cfg(test)]
@@ -430,6 +431,14 @@ impl Dispatcher {
     }
 
     fn apply_snapshot(&mut self, snapshot: &GroupSnapshot) {
+        let known = self
+            .groups
+            .get(&snapshot.group)
+            .into_iter()
+            .flat_map(|it| it.scheduler.types.topics().keys());
+        for &left in known.filter(|it| !snapshot.topic_names.contains_key(it)) {
+            self.subscribers.entry(left).or_default().retain(|&it| it != snapshot.group);
+        }
         for subscription in &snapshot.subscriptions {
             let subscribers = self.subscribers.entry(subscription.topic).or_default();
             if !subscribers.contains(&snapshot.group) {
@@ -501,6 +510,7 @@ impl Dispatcher {
                     timers.note(RowTimer::due_ms_in(key));
                 }
             }
+            Effect::TopicRemoved { topic } => drop(self.subscribers.remove(topic)),
             Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot),
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot),
             Effect::MembersChanged { group, .. }
@@ -528,7 +538,6 @@ impl Dispatcher {
             | Effect::ShareExceeded(..)
             | Effect::Write(_)
             | Effect::DuplicateEmitted { .. }
-            | Effect::TopicRemoved { .. }
             | Effect::Purge { .. } => {}
         }
     }

@@ -45,7 +45,7 @@ use crate::declaration::Declaration;
 use crate::member::held_batch::HeldBatch;
 use crate::member::resume_parts::{ResumeParts, split_report};
 use crate::member::worker_pool::WorkerPool;
-use crate::output::Output;
+use crate::output::{Note, Output};
 use crate::session::{MemberService, Resume, SessionId, ToLeader, ToMember};
 use crate::worker_batches::{BatchId, BatchReport, Delivery, Recall};
 
@@ -353,7 +353,12 @@ impl Member {
         }
         match message {
             ToMember::RequestResume => self.start_session(now),
-            ToMember::Deliver { group, batch, deliveries, redriven } => {
+            ToMember::Deliver { group, batch, deliveries, redriven, new_topics } => {
+                out.extend(
+                    new_topics
+                        .into_iter()
+                        .map(|(topic, name)| Output::Note(Note::TopicNamed(topic, name))),
+                );
                 self.receive(now, (group, batch), (deliveries, redriven), out);
             }
             ToMember::Confirmed { group, batches } => {

@@ -8,7 +8,7 @@ use tidings_replica::Damage;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{Effect, GroupSnapshot};
 use tidings_types::id::{GroupId, NodeId, TopicId, WorkerId};
-use tidings_types::name::CredentialName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::share::ShareExceeded;
 use tidings_types::sync::{BatchCell, Permit};
@@ -57,7 +57,7 @@ pub enum Output<R> {
     CloseLink { peer: NodeId, reason: BadMessage },
     /// The replica has found damage: mark the data directory, and end the process.
     Damaged(Damage),
-    /// A notice for logs, metrics and checks. Nothing depends on it.
+    /// A notice for names, logs, metrics and checks. No decision of the process depends on it.
     Note(Note),
 }
 
@@ -87,6 +87,8 @@ pub enum Note {
     Applied(Arc<Vec<Effect>>),
     /// The state was replaced by the state of a snapshot.
     SnapshotInstalled,
+    /// The name of a topic. Comes before the first delivery of one of its events.
+    TopicNamed(TopicId, TopicName),
     /// From the dispatcher.
     Delivery(Notice),
     /// This process was removed from a group. It joins again.

@@ -24,9 +24,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
 use tidings_types::limits::{
-    DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX,
+    DELIVERY_EVENTS_MAX, GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX,
     INSTANCE_RESUMES_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
 };
+use tidings_types::name::TopicName;
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::declaration::Declaration;
@@ -82,6 +83,9 @@ pub enum ToMember {
         deliveries: Vec<Delivery>,
         /// Position and redrive number of each event that was a dead letter before.
         redriven: Vec<(u32, u64)>,
+        /// The topics of which the group gets its first event in this session. A worker chooses its handler by the name,
+        /// and a topic may be newer than anything that its process has heard of.
+        new_topics: Vec<(TopicId, TopicName)>,
     },
     /// These outcomes are committed or can no longer count. The member may forget them.
     Confirmed { group: GroupId, batches: Vec<(BatchId, Positions)> },
@@ -191,8 +195,8 @@ pub enum BadMessage {
     #[error("a batch must be a records section of the sender's producer")]
     InvalidSection,
     #[error(
-        "a service can declare {GROUP_TYPES_MAX} event types of {ID_BYTES_MAX} bytes, and a batch can wait \
-         for a day"
+        "a service can declare {GROUP_TYPES_MAX} event types of {ID_BYTES_MAX} bytes with {GROUP_PATTERNS_MAX} \
+         patterns, and a batch can wait for a day"
     )]
     InvalidDeclaration,
     #[error("the instance has never joined {group}")]
@@ -233,10 +237,10 @@ impl Resume {
     /// The memory that this part takes, approximately.
     pub(crate) fn n_bytes(&self) -> usize {
         let of_service = |service: &MemberService| {
-            let Declaration { handled, ignored, batched, .. } = &service.declaration;
-            let types = handled.iter().chain([ignored, batched]).flatten();
-            size_of::<MemberService>()
-                + types.map(|it| size_of::<String>() + it.len()).sum::<usize>()
+            let filters = service.declaration.filter_sets().flat_map(|it| it.iter());
+            let sizes =
+                filters.map(|it| size_of_val(it) + it.topic.as_str().len() + it.kind().len());
+            size_of::<MemberService>() + sizes.sum::<usize>()
         };
         let of_result = |result: &DeliveryResult| match result {
             DeliveryResult::DoneEmitting(emitted) | DeliveryResult::Reacted(emitted) => {

@@ -89,7 +89,7 @@ pub(crate) fn wait_info(reason: &backlog::WaitReason) -> WaitInfo {
         Found::Retry => (WaitReason::Retry, None),
         Found::Operator => (WaitReason::Operator, None),
         Found::CircuitBreaker { event_type } => (WaitReason::CircuitBreaker, Some(event_type)),
-        Found::NoHandler { event_type } => (WaitReason::NoHandler, Some(event_type)),
+        Found::NoHandler(filter) => return WaitInfo::no_handler(filter),
         Found::DeadLetterQuota => (WaitReason::DeadLetterQuota, None),
         Found::StateLimit => (WaitReason::StateLimit, None),
         Found::PoisonEvent => (WaitReason::PoisonEvent, None),

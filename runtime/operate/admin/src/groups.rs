@@ -5,11 +5,10 @@
 use std::time::Duration;
 
 use tidings_api::{
-    BacklogInfo, ForgetInfo, GroupInfo, HandlerMsInfo, KeyedStateInfo, SubscriptionInfo,
-    UnreadableStateInfo, WaitReason, printable, time_text,
+    BacklogInfo, GroupInfo, HandlerMsInfo, KeyedStateInfo, PatternScopeInfo, SubscriptionInfo,
+    UnreadableStateInfo, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::handle::reader::FORGET_SEARCH_BYTES;
 use tidings_state_machine::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
@@ -17,16 +16,16 @@ use tidings_types::layout::command::Command;
 use tidings_types::limits::GROUP_DEAD_LETTER_BYTES_DEFAULT;
 use tidings_types::name::{GroupName, TopicName, service_of};
 use tidings_types::seam::millis;
-use tidings_types::timer::EXPIRY_TYPE;
 
 use crate::admin::Admin;
 use crate::backlog::runnable;
-use crate::error::{FindError, ForgetError, RemoveError};
+use crate::error::{FindError, RemoveError};
 use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
 use crate::recorder::unreadable_states::UnreadableSummary;
 use crate::view::ClusterView;
 
+mod forget;
 pub(crate) mod retrying;
 pub(crate) mod seek;
 
@@ -163,70 +162,16 @@ impl Admin {
         let info = info.ok_or(FindError::NotFound { what })?;
         if !dry_run {
             self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
+        } else if let Some(pattern) =
+            self.node.read_state(move |it| it.pattern_for(group, topic_id)).await?
+        {
+            return Err(CommandError::Refused(Refused::MatchesPattern { pattern }).into());
         } else if is_in_use {
             return Err(CommandError::Refused(Refused::GroupInUse { group }).into());
         } else if is_timer_topic {
             return Err(CommandError::Refused(Refused::Stateful).into());
         }
         Ok(info)
-    }
-
-    /// Removes an event type, with its version, from the types that a group remembers. Waiting and
-    /// later events of this type are acknowledged unhandled, until a service that handles it starts.
-    /// With `dry_run` it only counts the waiting events.
-    ///
-    /// # Errors
-    /// If the group does not exist or does not remember the type, a running node handles the type, it is
-    /// the type of expiries, or the command fails.
-    pub async fn forget_type(
-        &self,
-        name: &GroupName,
-        kind: &str,
-        dry_run: bool,
-    ) -> Result<ForgetInfo, ForgetError> {
-        let found = self.find_group(name).await?;
-        let id = found.id;
-        let group = self.describe(found).await.map_err(FindError::from)?;
-        let Some(known) = group.types.iter().find(|known| known.kind == kind) else {
-            let known = group.types.into_iter().map(|known| known.kind).collect();
-            return Err(ForgetError::NoSuchType {
-                group: group.name,
-                kind: printable(kind),
-                known,
-            });
-        };
-        if kind == EXPIRY_TYPE {
-            return Err(ForgetError::BuiltIn { group: group.name, kind: kind.to_owned() });
-        }
-        if !known.handled_by.is_empty() {
-            let (kind, nodes) = (kind.to_owned(), known.handled_by.clone());
-            return Err(ForgetError::StillHandled { group: group.name, kind, nodes });
-        }
-        let backlog = group.backlog.unwrap_or_default();
-        let mut counts = backlog.waiting_for(WaitReason::NoHandler);
-        let waiting = counts.find(|count| count.waits_for.kind.as_deref() == Some(kind));
-        // The leader reads nothing for a group without members, and knows only the next type of each key.
-        let unsettled = self
-            .reader
-            .unsettled_of_type(id, kind, FORGET_SEARCH_BYTES)
-            .await
-            .map_err(FindError::from)?;
-        if !dry_run {
-            let forget = Command::ForgetType {
-                group: id,
-                event_type: kind.to_owned(),
-                n_unsettled: unsettled.n_events,
-            };
-            self.node.run(forget).await.map_err(FindError::from)?;
-        }
-        Ok(ForgetInfo {
-            group: group.name,
-            kind: kind.to_owned(),
-            waiting_keys: waiting.map_or(0, |count| count.keys).max(unsettled.n_keys),
-            waiting_events: waiting.map_or(0, |count| count.events).max(unsettled.n_events),
-            lag: group.lag,
-            dry_run,
-        })
     }
 
     pub(crate) async fn group_views(&self) -> Result<Vec<GroupView>, CallError> {
@@ -263,13 +208,21 @@ impl Admin {
         view: &ClusterView,
     ) -> Result<Vec<GroupInfo>, CallError> {
         let ids: Vec<_> = groups.iter().map(|group| group.id).collect();
-        let errors = self.node.read_state(move |state| last_errors(state, &ids)).await?;
+        let details = self
+            .node
+            .read_state(move |state| {
+                ids.iter()
+                    .map(|&id| (last_error(state, id), pattern_scope(state, id)))
+                    .collect::<Vec<_>>()
+            })
+            .await?;
         let mut infos = Vec::with_capacity(groups.len());
-        for (group, error) in groups.iter().zip(errors) {
+        for (group, (last_error, pattern_scope)) in groups.iter().zip(details) {
             let oldest = self.oldest(group).await.unwrap_or_default();
             let info = self.group_info(group, view);
             infos.push(GroupInfo {
-                last_error: error,
+                last_error,
+                pattern_scope,
                 reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),
                 keyed_state: self.keyed_state_info(group, view).await,
@@ -327,10 +280,11 @@ impl Admin {
                 .map(|subscription| self.subscription_info(subscription))
                 .collect(),
             types: group
-                .types
+                .filters
                 .iter()
-                .map(|kind| view.event_type(group.name.as_str(), kind))
+                .map(|filter| view.event_type(group.name.as_str(), filter))
                 .collect(),
+            patterns: group.filters.patterns().iter().map(ToString::to_string).collect(),
             ..GroupInfo::default()
         };
         view.add_workers(&mut info);
@@ -418,11 +372,17 @@ impl Admin {
     }
 }
 
-/// For each group the error of an event that is retrying.
-fn last_errors(state: &StateMachine, groups: &[GroupId]) -> Vec<Option<String>> {
-    let last_error = |&group: &GroupId| {
-        let mut messages = state.failing(group).map(|event| event.message);
-        messages.find(|message| !message.is_empty())
-    };
-    groups.iter().map(last_error).collect()
+/// The error of an event that is retrying.
+fn last_error(state: &StateMachine, group: GroupId) -> Option<String> {
+    state.failing(group).map(|event| event.message).find(|message| !message.is_empty())
+}
+
+fn pattern_scope(state: &StateMachine, group: GroupId) -> Option<PatternScopeInfo> {
+    let scope = state.pattern_scope(group)?;
+    Some(PatternScopeInfo {
+        credentials: scope.credentials.into_iter().map(String::from).collect(),
+        allowed: scope.allowed.into_iter().map(String::from).collect(),
+        topics_without_room: scope.n_without_room as u64,
+        topics_disputed: scope.n_disputed as u64,
+    })
 }

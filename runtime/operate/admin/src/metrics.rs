@@ -322,7 +322,8 @@ fn plain(value: u64) -> Vec<Sample> {
 }
 
 fn by_reason(count: &WaitingCountInfo, value: u64) -> Sample {
-    let WaitInfo { reason, kind, .. } = &count.waits_for;
+    let WaitInfo { reason, kind, topic, .. } = &count.waits_for;
     let kind = kind.clone().map(|kind| ("type", kind));
-    ([("reason", reason.as_str().to_owned())].into_iter().chain(kind).collect(), value)
+    let topic = topic.clone().map(|topic| ("topic", topic));
+    ([("reason", reason.as_str().to_owned())].into_iter().chain(kind).chain(topic).collect(), value)
 }

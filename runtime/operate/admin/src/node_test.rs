@@ -125,7 +125,7 @@ pub(crate) fn service_with<H: Handler + 'static>(
         schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
-        policy: Arc::new(move |_| HandlerPolicy {
+        policy: Arc::new(move |_, _| HandlerPolicy {
             retry,
             timeout: Duration::from_secs(2),
             wait_limit: Duration::MAX,

@@ -38,18 +38,13 @@ impl Admin {
                 *id = topic.id;
             }
         }
-        let groups_with_one_topic: BTreeSet<_> = state
-            .groups()
-            .filter(|group| group.subscriptions.len() == 1 + usize::from(group.state.is_some()))
-            .map(|group| group.name)
-            .collect();
         let info = |(topic, id): (String, _)| {
             let types = state.topic_types(id);
             let readers: Vec<_> =
                 types.readers.iter().filter(|it| !self.only_forwards(&it.group, &topic)).collect();
-            let certain = readers.iter().filter(|it| groups_with_one_topic.contains(&it.group));
-            let names = certain
-                .flat_map(|it| &*it.types)
+            let names = readers
+                .iter()
+                .flat_map(|it| &it.types)
                 .chain(types.schemas.iter().map(|it| &it.event_type));
             let names: BTreeSet<_> =
                 names.filter(|name| ![TIMER_TYPE, EXPIRY_TYPE].contains(&name.as_str())).collect();

@@ -9,7 +9,7 @@ use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::name::TopicName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::admin::Admin;
@@ -37,12 +37,16 @@ impl Admin {
         Ok(info)
     }
 
-    /// Creates a topic. Returns `false` if it exists already.
+    /// Creates a topic within the share of `credential`. Returns `false` if it exists already.
     ///
     /// # Errors
     /// If the command fails.
-    pub async fn create_topic(&self, name: TopicName) -> Result<bool, CommandError> {
-        let reply = self.node.run(Command::CreateTopic { name }).await?;
+    pub async fn create_topic(
+        &self,
+        name: TopicName,
+        credential: Option<&CredentialName>,
+    ) -> Result<bool, CommandError> {
+        let reply = self.node.run(Command::CreateTopic { name }.on_behalf_of(credential)).await?;
         Ok(matches!(reply, CommandReply::Topic { is_new: true, .. }))
     }
 
@@ -81,10 +85,10 @@ impl Admin {
         })
     }
 
-    /// Removes a topic that no group reads. Returns its last description.
+    /// Removes a topic that no group needs. Returns its last description.
     ///
     /// # Errors
-    /// If the topic does not exist, a group reads it, or the command fails.
+    /// If the topic does not exist, a group needs it, or the command fails.
     pub async fn remove_topic(
         &self,
         name: &TopicName,
@@ -99,7 +103,7 @@ impl Admin {
         Ok(info)
     }
 
-    /// Finds a topic by name. Returns it with its id and a group that reads it.
+    /// Finds a topic by name. Returns it with its id and a group that keeps it from being removed.
     pub(crate) async fn find_topic(
         &self,
         name: &TopicName,
@@ -108,13 +112,13 @@ impl Admin {
         let query = move |state: &StateMachine| {
             let topic = state.topic_id(&wanted).and_then(|topic| state.topic(topic))?;
             let readers = readers(state, &wanted).collect::<Vec<_>>();
-            Some((topic, readers))
+            Some((state.group_that_needs(topic.id), topic, readers))
         };
         let missing = || FindError::NotFound { what: format!("topic {name}") };
-        let (topic, readers) = self.node.read_state(query).await?.ok_or_else(missing)?;
+        let (needed_by, topic, readers) = self.node.read_state(query).await?.ok_or_else(missing)?;
         let (id, view) = (topic.id, self.cluster_view().await?);
         let info = self.topic_infos(vec![topic], &readers, &view).pop().ok_or_else(missing)?;
-        Ok((info, id, readers.first().map(|group| group.id)))
+        Ok((info, id, needed_by))
     }
 
     pub(crate) fn topic_infos(

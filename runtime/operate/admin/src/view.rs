@@ -13,6 +13,7 @@ use tidings_api::{
 use tidings_log::DiskSpace;
 use tidings_node::handle::reports::ServiceSummary;
 use tidings_replica::{MemberStatus, Role};
+use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
 
 use crate::recorder::deliveries::DeliverySummary;
@@ -156,23 +157,35 @@ impl ClusterView {
     pub(crate) fn ignores(&self, group: &str, kind: &str) -> bool {
         let mut services = self.places(group).map(|place| place.service).peekable();
         let lacks_handler = |service: &ServiceSummary| {
-            service.kinds.as_ref().is_some_and(|kinds| kinds.iter().all(|known| known != kind))
+            service.handled.as_ref().is_some_and(|it| {
+                it.with_type(Some(kind)).is_empty() && it.with_type(None).is_empty()
+            })
         };
         services.peek().is_some() && services.all(lacks_handler)
     }
 
     /// Which running nodes and instances handle an event type of a group, and which ignore it.
-    pub(crate) fn event_type(&self, group: &str, kind: &str) -> EventTypeInfo {
-        let mut info = EventTypeInfo { kind: kind.to_owned(), ..EventTypeInfo::default() };
+    pub(crate) fn event_type(&self, group: &str, filter: &EventFilter) -> EventTypeInfo {
+        let (topic, kind) = (filter.topic.to_string(), filter.kind().to_owned());
+        let mut info = EventTypeInfo { topic, kind, ..EventTypeInfo::default() };
         let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);
         for Place { name, service, .. } in running {
-            if service.kinds.as_ref().is_none_or(|kinds| kinds.iter().any(|known| known == kind)) {
+            if service.handled.as_ref().is_none_or(|it| it.covers(filter)) {
                 info.handled_by.push(name.to_owned());
-            } else if service.ignored.contains(kind) {
+            } else if service.ignored.covers(filter) {
                 info.ignored_by.push(name.to_owned());
             }
         }
         info
+    }
+
+    /// The running nodes and instances that have declared this very filter.
+    pub(crate) fn declarers(&self, group: &str, filter: &EventFilter) -> Vec<String> {
+        let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);
+        let declaring = running.filter(|it| {
+            it.service.handled.as_ref().is_some_and(|own| own.position(filter).is_some())
+        });
+        declaring.map(|it| it.name.to_owned()).collect()
     }
 
     /// Adds the workers of a group on all nodes and instances, and the state that follows from them.

@@ -232,6 +232,7 @@ mod tests {
             ("POST /v1/groups/{group}/lease", Action::Consume(name(), Vec::new())),
             ("POST /v1/leases/{lease}", Action::Consume(name(), Vec::new())),
             ("POST /v1/clients/{client}", Action::Authenticate),
+            ("POST /v1/topics", Action::Authenticate),
             ("GET /v1/groups/{group}", Action::ShowGroup(name())),
             ("GET /v1/groups/{group}/state", Action::ShowGroup(name())),
             ("PUT /v1/topics/{topic}/schemas/{type}", Action::Authenticate),

@@ -18,6 +18,7 @@ use tidings_node::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_types::credential::TopicPattern;
 use tidings_types::effect::Refused;
 use tidings_types::event::is_word;
+use tidings_types::filter::ANY_TYPE;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
@@ -220,13 +221,17 @@ fn check_names(plan: &Plan) -> Result<(), Problem> {
     if GROUP_SUBSCRIPTIONS_MAX < topics.len() {
         return Err(Refused::TooManySubscriptions.into());
     }
-    if GROUP_TYPES_MAX < plan.handlers.len().max(handled.clone().count() + plan.ignored.len()) {
+    let n_filters: usize = plan.handlers.iter().map(PlannedHandler::n_filters).sum();
+    if GROUP_TYPES_MAX < n_filters + plan.ignored.len() {
         return Err(Refused::TooManyTypes.into());
     }
     if let Some(kind) = handled.clone().find(|kind| plan.ignored.contains(*kind)) {
         return Err(wrong(format!("the type {kind:?} is both handled and ignored")));
     }
-    if let Some(kind) = handled.chain(&plan.ignored).find(|it| !is_word(it) || *it == EXPIRY_TYPE) {
+    if let Some(kind) = handled
+        .chain(&plan.ignored)
+        .find(|it| !is_word(it) || [EXPIRY_TYPE, ANY_TYPE].contains(&it.as_str()))
+    {
         return Err(wrong(format!(
             "types has {kind:?}, which is no type such as user.signed_up.v1"
         )));

@@ -16,6 +16,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{
     Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents, new_handler,
 };
+use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
@@ -63,10 +64,13 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         strategy: Strategy::OneForOne,
         escalate_after: None,
         new_handler: new_handler(move || Sender::<W>::new(Arc::clone(&bridge), connection())),
-        policy: Arc::new(move |_| policy),
+        policy: Arc::new(move |_, _| policy),
         bridge: Some(status),
         // The bridge takes every type in batches, however long the broker takes to confirm a batch.
-        declaration: Declaration { batched: ["*".to_owned()].into(), ..Declaration::default() },
+        declaration: Declaration {
+            batched: vec![EventFilter::of_type(ANY_TYPE)].into(),
+            ..Declaration::default()
+        },
         schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,

@@ -79,6 +79,7 @@ fn add_feeds<W: Writer, P: PartitionReader>(
     service: &mut ServiceSpec,
     options: &mut NodeOptions,
 ) -> Result<Vec<Arc<Feed<P>>>> {
+    names.keys().try_for_each(|topic| check_patterns(service, topic))?;
     let emitted: Vec<_> = names.keys().map(|it| (bridge_of(it.as_str()), it.clone())).collect();
     let (copies, mut feeds) = (Arc::default(), Vec::new());
     for topic in mem::take(&mut service.topics) {
@@ -129,6 +130,19 @@ fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
             ),
         }),
     }
+}
+
+/// A pattern follows the topics of the log, which has only the emitted events of a topic at the broker.
+fn check_patterns(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
+    let mut patterns = service.declaration.handled.iter().flat_map(|it| it.patterns());
+    let Some(pattern) = patterns.find(|it| it.matches(topic)) else { return Ok(()) };
+    Err(Error::Broker {
+        reason: format!(
+            "the pattern {pattern} of the service {} matches the topic {topic}, which the broker stores; name \
+             such topics one by one, as in .on_any(\"{topic}\", …)",
+            service.group
+        ),
+    })
 }
 
 fn too_long(topic: &TopicName, group: &GroupName) -> Error {

@@ -103,6 +103,8 @@ pub mod codec;
 
 pub mod event;
 
+pub mod any_event;
+
 #[doc(hidden)]
 pub mod schema_probe;
 

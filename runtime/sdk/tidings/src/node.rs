@@ -209,7 +209,7 @@ impl Node {
         mut self,
         routes: impl FnOnce(Publisher) -> axum::Router + Send + 'static,
     ) -> Self {
-        let service = self.services.iter().flatten().rfind(|service| !service.topics.is_empty());
+        let service = self.services.iter().flatten().rfind(|service| service.is_subscriber());
         let source = service.map_or_else(|| "http".to_owned(), |service| service.group.to_string());
         self.routes.add(source, routes);
         self

@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
+use tidings_types::credential::TopicPattern;
 use tidings_types::event::kind_without_version;
+use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;
-use tidings_types::name::TIMER_TOPIC_PREFIX;
+use tidings_types::timer::TIMER_TYPE;
 
+use crate::any_event::AnyEvent;
 use crate::context::{Probes, ServiceContext};
 use crate::event::Event;
 use crate::failure::Handled;
@@ -43,7 +46,7 @@ pub struct Plan<S> {
     pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
     /// Each a topic and an event type.
-    ignored_in: Vec<(&'static str, &'static str)>,
+    pub(crate) ignored_in: Vec<(&'static str, &'static str)>,
     pub(crate) limits: Vec<Limit>,
     /// Each with the character that ends a tenant's prefix.
     pub(crate) tenant_limits: Vec<(char, Limit)>,
@@ -152,11 +155,68 @@ impl<S> Plan<S> {
     /// - **Logs.** Every `tracing` line of the handler carries group, event id, key and attempt. That
     ///   costs one span per call; the log directive `tidings::event=off` saves it.
     ///
-    /// Two handlers for one type are a [`PlanError::Twice`](crate::service::PlanError::Twice).
+    /// Two handlers for one type and topic are a [`PlanError::Twice`](crate::service::PlanError::Twice).
     #[must_use]
     pub fn on<A>(mut self, handler: impl Method<A> + Plannable<S, A>) -> Self {
         self.handlers.push(handler.planned());
         self
+    }
+
+    /// As [`on`](Self::on), but the handler takes its type from `topics` instead of the topic that the type declares.
+    /// `topics` is a name, or a pattern as for [`on_any`](Self::on_any): `plan.on_in("orders.*", Self::placed)`.
+    ///
+    /// If several handlers of a type match a topic, the first in the plan gets the event. No schema is registered for a
+    /// pattern.
+    #[must_use]
+    pub fn on_in<A>(
+        mut self,
+        topics: &'static str,
+        handler: impl Method<A> + Plannable<S, A>,
+    ) -> Self {
+        let mut planned = handler.planned();
+        // Timers come only from the timer topic, where nobody can forge them.
+        for version in planned.versions.iter_mut().filter(|it| it.name != TIMER_TYPE) {
+            version.topic = topics;
+        }
+        self.handlers.push(planned);
+        self
+    }
+
+    /// Adds a *catch-all*: a handler for all events of `topics` that no other handler takes and the plan does not
+    /// [ignore](Self::ignore). It takes an [`AnyEvent`] or a batch of them, and has the options of [`on`](Self::on).
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// struct Audit;
+    ///
+    /// impl Service for Audit {
+    ///     const GROUP: &'static str = "audit";
+    ///
+    ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+    ///         plan.on_any("orders.*", Self::record)
+    ///     }
+    /// }
+    ///
+    /// impl Audit {
+    ///     async fn record(&mut self, event: AnyEvent, cx: &mut Cx) -> Handled {
+    ///         println!("{} in {}: {} bytes", cx.event_type(), cx.topic(), event.payload().len());
+    ///         Ok(())
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// `topics` is a name, or a prefix that ends in `*`. Such a pattern matches the topics that the credential of the
+    /// service allows, and no internal topic. The group reads a later topic from its first event, also if the service
+    /// was not running then. If several catch-alls match, the first in the plan gets the event.
+    ///
+    /// A catch-all also gets the events that it emits into its own pattern. Ignore their type to end that cycle.
+    #[must_use]
+    pub fn on_any<A>(
+        self,
+        topics: &'static str,
+        handler: impl Method<A> + Plannable<S, A, Event = AnyEvent>,
+    ) -> Self {
+        self.on_in(topics, handler)
     }
 
     /// Timeout of each call of the preceding handler. Default: 30 s. When it expires, the call is
@@ -286,8 +346,8 @@ impl<S> Plan<S> {
         self
     }
 
-    /// Acknowledges the events of a type in one topic without a handler. Use this if two topics of the service
-    /// have different events with the same wire name, and the service handles only one of them.
+    /// Acknowledges the events of a type in one topic or pattern without a handler. Use this if two topics of the
+    /// service have different events with the same wire name, and the service handles only one of them.
     ///
     /// It has no effect in the topic from which a handler takes the type.
     #[must_use]
@@ -441,16 +501,19 @@ impl<S> Plan<S> {
 
     /// The event types and limits, as the leader gets them.
     pub(crate) fn declaration(&self) -> Declaration {
-        let kind = |(_, kind): (&str, &str)| kind.to_owned();
+        // The check of the plan reports an invalid topic.
+        let filter =
+            |(topic, kind): (&str, &str)| Some(EventFilter::new(topic.parse().ok()?, kind));
+        let ignored = self.ignored.iter().map(|kind| EventFilter::of_type(kind));
         let batched = self.handlers.iter().filter(|it| matches!(it.runner, Runner::Batch(_)));
         let tenant_limit = self.tenant_limits.first().map(|&(separator, _)| TenantLimit {
             separator,
             limit: Limit::strictest(self.tenant_limits.iter().map(|&(_, limit)| limit)),
         });
         Declaration {
-            handled: Some(self.types().map(kind).collect()),
-            batched: batched.flat_map(PlannedHandler::types).map(kind).collect(),
-            ignored: self.ignored.iter().map(|&kind| kind.to_owned()).collect(),
+            handled: Some(self.types().filter_map(filter).collect()),
+            batched: batched.flat_map(PlannedHandler::types).filter_map(filter).collect(),
+            ignored: ignored.chain(self.ignored_in.iter().copied().filter_map(filter)).collect(),
             batching: self.batching.unwrap_or_default(),
             limit: Limit::strictest(self.limits.iter().copied()),
             tenant_limit,
@@ -459,9 +522,16 @@ impl<S> Plan<S> {
 
     /// The handler that takes a type from a topic, with its index.
     pub(crate) fn handler(&self, topic: &str, kind: &str) -> Option<(usize, &PlannedHandler<S>)> {
-        // Timers declare only the prefix. A group can read no timer topic but its own.
-        let topic = if topic.starts_with(TIMER_TOPIC_PREFIX) { TIMER_TOPIC_PREFIX } else { topic };
-        self.handlers.iter().enumerate().find(|(_, planned)| planned.topic_of(kind) == Some(topic))
+        let find = |kind| self.handlers.iter().enumerate().find(|(_, it)| it.takes(topic, kind));
+        find(kind).or_else(|| find(ANY_TYPE).filter(|_| !self.ignores(topic, kind)))
+    }
+
+    fn ignores(&self, topic: &str, kind: &str) -> bool {
+        self.ignored.contains(&kind)
+            || self
+                .ignored_in
+                .iter()
+                .any(|&(own, ignored)| ignored == kind && TopicPattern::text_includes(own, topic))
     }
 
     pub(crate) fn find(&self, topic: &str, kind: &str) -> HandlerMatch<'_, S> {
@@ -471,7 +541,7 @@ impl<S> Plan<S> {
                 Runner::Batch(run) => HandlerMatch::Batch(idx, &**run),
             };
         }
-        if self.ignored.contains(&kind) || self.ignored_in.contains(&(topic, kind)) {
+        if self.ignores(topic, kind) {
             return HandlerMatch::Unknown;
         }
         if let Some(declared) = self.handlers.iter().find_map(|planned| planned.topic_of(kind)) {

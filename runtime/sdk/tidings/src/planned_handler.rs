@@ -1,6 +1,7 @@
 //! A handler in a plan: a method of any allowed signature, with its types erased.
 
 use tidings_node::service::HandlerPolicy;
+use tidings_types::credential::TopicPattern;
 use tidings_types::limits::GROUP_TYPES_MAX;
 
 use crate::event::{Event, EventType};
@@ -46,7 +47,11 @@ impl<S> PlannedHandler<S> {
         self.topic_of(kind).is_some()
     }
 
-    /// The topic that this type declares, if the handler gets the type.
+    pub(crate) fn takes(&self, topic: &str, kind: &str) -> bool {
+        self.topic_of(kind).is_some_and(|own| TopicPattern::text_includes(own, topic))
+    }
+
+    /// The topic or the pattern of this type, if the handler gets the type.
     pub(crate) fn topic_of(&self, kind: &str) -> Option<&'static str> {
         self.types().find_map(|(topic, own)| (own == kind).then_some(topic))
     }
@@ -58,6 +63,8 @@ impl<S> PlannedHandler<S> {
     label = "wrong signature"
 )]
 pub trait Plannable<S, A> {
+    type Event;
+
     fn planned(self) -> PlannedHandler<S>;
 }
 
@@ -65,6 +72,8 @@ impl<S: Send + 'static, F, Service, I: Runnable, Context> Plannable<S, (Service,
 where
     F: for<'a> Handler<'a, S, I>,
 {
+    type Event = I::Event;
+
     fn planned(self) -> PlannedHandler<S> {
         PlannedHandler::of::<I::Event>(I::runner(self), false)
     }
@@ -75,6 +84,8 @@ impl<S: Stateful, F, Service, State, E: Event, Context> Plannable<S, (Service, S
 where
     F: for<'a> StatefulHandler<'a, S, E>,
 {
+    type Event = E;
+
     fn planned(self) -> PlannedHandler<S> {
         PlannedHandler::of::<E>(run_stateful::runner(self), true)
     }

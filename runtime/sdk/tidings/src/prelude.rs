@@ -5,6 +5,7 @@ pub use serde::{Deserialize, Serialize};
 pub use tidings_derive::Event;
 pub use uuid::Uuid;
 
+pub use crate::any_event::AnyEvent;
 pub use crate::batch::{Batch, BatchCx};
 pub use crate::context::ServiceContext;
 pub use crate::cx::Cx;

@@ -10,6 +10,8 @@ use tidings_node::service::{
     BoxFuture, Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec,
     TaskSpec, WorkerEvents,
 };
+use tidings_types::credential::TopicPattern;
+use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
     DELIVERY_EVENTS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX, SERVICE_TASKS_MAX,
@@ -190,7 +192,9 @@ pub enum PlanError {
         event_type: &'static str,
     },
     /// No event can have the type that the plan ignores.
-    #[error("group {group}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes")]
+    #[error(
+        "group {group}: ignored type {event_type:?} must have 1 to {ID_BYTES_MAX} bytes, and cannot be `*`"
+    )]
     IgnoredType {
         /// Name of the group.
         group: &'static str,
@@ -322,7 +326,7 @@ where
         tasks: plan.tasks.clone(),
         strategy: plan.strategy,
         escalate_after: plan.escalate_after,
-        policy: lookup(&plan),
+        policy: lookup(Arc::clone(&plan)),
         new_handler: new_handler(plan, new_service, probes),
         bridge: None,
         source: None,
@@ -384,14 +388,17 @@ fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let (group, n_types) = (S::GROUP, plan.types().count() + plan.ignored.len());
+    let (group, n_types) =
+        (S::GROUP, plan.types().count() + plan.ignored.len() + plan.ignored_in.len());
     if GROUP_TYPES_MAX < n_types {
         return Err(PlanError::TooManyTypes { group, n_types });
     }
-    for &kind in &plan.ignored {
-        if !(1..=ID_BYTES_MAX).contains(&kind.len()) {
+    for &kind in plan.ignored.iter().chain(plan.ignored_in.iter().map(|(_, kind)| kind)) {
+        if !(1..=ID_BYTES_MAX).contains(&kind.len()) || kind == ANY_TYPE {
             return Err(PlanError::IgnoredType { group, event_type: kind });
         }
+    }
+    for &kind in &plan.ignored {
         if plan.handlers.iter().any(|planned| planned.handles(kind)) {
             return Err(PlanError::HandledAndIgnored { group, event_type: kind });
         }
@@ -428,21 +435,27 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     }
 }
 
-/// The topics of the handlers, without the timer topic.
+/// The topics of the handlers, without patterns and the timer topic.
 fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let group = S::GROUP;
-    let mut topics = Vec::new();
-    for (idx, (topic, kind)) in plan.types().enumerate() {
-        if plan.types().take(idx).any(|(_, earlier)| earlier == kind) {
-            return Err(PlanError::Twice { group, event_type: kind });
+    let parse = |topic: &'static str| {
+        topic.parse::<TopicPattern>().map_err(|source| PlanError::Topic { group, topic, source })
+    };
+    let (mut topics, versions) = (Vec::new(), plan.handlers.iter().flat_map(|it| &it.versions));
+    for (idx, version) in versions.clone().enumerate() {
+        // One Rust type may have handlers for several topics.
+        let mut namesakes = versions.clone().take(idx).filter(|it| it.name == version.name);
+        if namesakes.any(|it| it.topic == version.topic || it.id != version.id) {
+            return Err(PlanError::Twice { group, event_type: version.name });
         }
-        let name = TopicName::new(topic);
-        let name = name.map_err(|source| PlanError::Topic { group, topic, source })?;
-        if kind != TIMER_TYPE && !topics.contains(&name) {
-            topics.push(name);
-        }
+        let name = parse(version.topic)?
+            .name()
+            .filter(|it| version.name != TIMER_TYPE && !topics.contains(it));
+        topics.extend(name);
     }
-    if topics.is_empty() { Err(PlanError::NoEvents { group }) } else { Ok(topics) }
+    plan.ignored_in.iter().try_for_each(|&(topic, _)| parse(topic).map(drop))?;
+    let has_events = plan.types().any(|(_, kind)| kind != TIMER_TYPE);
+    if has_events { Ok(topics) } else { Err(PlanError::NoEvents { group }) }
 }
 
 fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
@@ -465,16 +478,10 @@ fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSc
     schemas.collect()
 }
 
-fn lookup<S>(plan: &Plan<S>) -> PolicyLookup {
-    let policies =
-        plan.handlers.iter().flat_map(|it| it.types().map(|(_, kind)| (kind, it.policy)));
-    let policies: Vec<(&str, HandlerPolicy)> = policies.collect();
+fn lookup<S: Service>(plan: Arc<Plan<S>>) -> PolicyLookup {
     // Without a handler, nothing can react to a dead letter.
     let default = HandlerPolicy { reacts: false, ..default_policy() };
-    Arc::new(move |kind| {
-        let found = policies.iter().find(|(planned, _)| *planned == kind);
-        found.map_or(default, |(_, policy)| *policy)
-    })
+    Arc::new(move |topic, kind| plan.handler(topic, kind).map_or(default, |(_, it)| it.policy))
 }
 
 fn new_handler<S, F>(
@@ -542,7 +549,7 @@ impl<S: Service> ServiceHandler<S> {
                     events.finish(result)
                 }
                 HandlerMatch::OtherTopic(declared) => {
-                    events.finish(self.worker_context.wrong_topic(&delivery, declared))
+                    events.finish(self.worker_context.wrong_topic(&delivery, &topic, declared))
                 }
                 HandlerMatch::Unknown => {
                     self.worker_context.ignored(&delivery, events);

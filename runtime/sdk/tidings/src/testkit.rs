@@ -223,8 +223,8 @@ impl TestNodeBuilder {
     }
 }
 
-const fn type_of<E: Event>(_: &E) -> &'static str {
-    E::TYPE
+const fn topic_and_type<E: Event>(_: &E) -> (&'static str, &'static str) {
+    (E::TOPIC, E::TYPE)
 }
 
 /// Pauses the clock, unless `start_paused` did so already: pausing twice panics.
@@ -300,8 +300,8 @@ impl TestNode {
     /// # Panics
     /// If the service has no handler for the event, or the event becomes a dead letter or is not handled after an hour.
     pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
-        let (group, event_type) = (S::GROUP, type_of(&event));
-        let has_handler = S::plan(Plan::new()).declaration().handles(event_type);
+        let (group, (topic, event_type)) = (S::GROUP, topic_and_type(&event));
+        let has_handler = S::plan(Plan::new()).declaration().handles(topic, event_type);
         assert!(has_handler, "{group} has no handler for {event_type}");
         let asked = self.publisher.ask_state::<S>(&event, SETTLE_TIMEOUT).await;
         asked.unwrap_or_else(|error| panic!("{error}"))

@@ -1,5 +1,6 @@
 //! State that a worker keeps between events, and the results of failed attempts.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,11 @@ use crate::hook::{Call, HookFn, Next};
 use crate::metadata::Metadata;
 use tidings_admin::handler_journal::RunningHandler;
 
-/// An instance renews the names of its topics this often.
-const UNKNOWN_TOPIC_DELAY: Duration = Duration::from_secs(1);
-
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
-    /// A group subscribes to few topics, so a linear search is fastest.
-    topics: Vec<(TopicId, Arc<str>)>,
+    /// Spares each event the lock of the shared names.
+    topics: BTreeMap<TopicId, Arc<str>>,
     /// Number of this worker in the journal.
     worker: u64,
     hook: Option<HookFn>,
@@ -40,7 +38,7 @@ pub struct WorkerContext {
 impl WorkerContext {
     pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>, handles_timers: bool) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
-        Self { context: Arc::new(context), topics: Vec::new(), worker, hook, handles_timers }
+        Self { context: Arc::new(context), topics: BTreeMap::new(), worker, hook, handles_timers }
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
@@ -86,13 +84,13 @@ impl WorkerContext {
     }
 
     pub(crate) fn topic(&mut self, topic: TopicId, events: &WorkerEvents) -> Arc<str> {
-        if let Some((_, name)) = self.topics.iter().find(|(id, _)| *id == topic) {
+        if let Some(name) = self.topics.get(&topic) {
             return Arc::clone(name);
         }
-        // An instance needs a moment to learn of a topic that a newer version of its service has added.
+        // The name has come with the event, so only a removed topic has none. Its outcomes no longer count.
         let Some(name) = events.topic_name(topic) else { return topic.to_string().into() };
         let name: Arc<str> = name.into();
-        self.topics.push((topic, Arc::clone(&name)));
+        self.topics.insert(topic, Arc::clone(&name));
         name
     }
 
@@ -167,23 +165,18 @@ impl WorkerContext {
         result
     }
 
-    /// Result for an event whose type has a handler only for the topic `declared`. While this worker does not know
-    /// the name of the event's topic, the event waits.
-    pub(crate) fn wrong_topic(&self, delivery: &Delivery, declared: &str) -> DeliveryResult {
+    /// Result for an event whose type has a handler only for the topic `declared`.
+    pub(crate) fn wrong_topic(
+        &self,
+        delivery: &Delivery,
+        topic: &str,
+        declared: &str,
+    ) -> DeliveryResult {
         let event_type = delivery.event.kind();
-        let result = match self.topics.iter().find(|(id, _)| *id == delivery.topic) {
-            Some((_, topic)) => DeliveryResult::DeadLetter {
-                reason: DeadReason::WrongTopic,
-                message: format!(
-                    "publish it to {declared}: the handler of {event_type} does not take it from {topic}"
-                ),
-            },
-            None => DeliveryResult::Retry {
-                after: UNKNOWN_TOPIC_DELAY,
-                class: FailureClass::RetryIn,
-                message: "this process does not know the topic of the event yet".to_owned(),
-            },
-        };
+        let message = format!(
+            "publish it to {declared}: the handler of {event_type} does not take it from {topic}"
+        );
+        let result = DeliveryResult::DeadLetter { reason: DeadReason::WrongTopic, message };
         self.log(delivery, &result, None);
         result
     }

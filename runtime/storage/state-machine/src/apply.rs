@@ -14,6 +14,8 @@ mod losses;
 
 mod new_cluster;
 
+mod patterns;
+
 mod purge;
 
 mod scheduled;

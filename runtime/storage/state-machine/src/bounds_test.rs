@@ -21,7 +21,7 @@ use crate::quota::FAILED_MESSAGE_BYTES_MAX;
 use crate::schedule::{HANDLERS_FACTOR, ScheduledTotals};
 use crate::state::StateMachine;
 use crate::support_test::{
-    GROUP, TOPIC, ack, apply, command, create_group, event_state, names, with_events,
+    GROUP, TOPIC, ack, apply, command, create_group, event_state, filters, names, with_events,
 };
 use crate::view::EventState;
 
@@ -67,7 +67,8 @@ fn number_of_event_types_is_limited() {
         let (name, start) = (GroupName::new(name).unwrap(), GroupStart::Earliest);
         command(state, Command::CreateGroup { name, topics: Vec::new(), start, types }).map(drop)
     };
-    let (add, replace) = (DeclaredTypes::Add, DeclaredTypes::Replace);
+    let add = |types| DeclaredTypes::Add(filters("topic", types));
+    let replace = |types| DeclaredTypes::Replace(filters("topic", types));
     let too_long = vec!["t".repeat(ID_BYTES_MAX + 1)];
     assert_eq!(declare(&mut state, "group", add(too_long)), Err(Refused::Malformed));
     for name in names("group", ALL_TYPES_MAX / GROUP_TYPES_MAX) {
@@ -78,7 +79,7 @@ fn number_of_event_types_is_limited() {
     assert_eq!(state.groups().count(), ALL_TYPES_MAX / GROUP_TYPES_MAX);
     declare(&mut state, "group-0", replace(names("new", GROUP_TYPES_MAX))).unwrap();
     let forget =
-        Command::ForgetType { group: GROUP, event_type: "new-7".to_owned(), n_unsettled: 0 };
+        Command::ForgetType { group: GROUP, filters: filters("topic", ["new-7"]), n_unsettled: 0 };
     command(&mut state, forget).unwrap();
     declare(&mut state, "group", add(names("new", 1))).unwrap();
 }

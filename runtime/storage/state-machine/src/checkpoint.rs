@@ -43,6 +43,8 @@ const UNSETTLED_EVENTS_BUDGETED: usize = 5_000_000;
 const MEMBER_BYTES: usize = 28;
 /// The groups of an average instance that a checkpoint has room for.
 const INSTANCE_GROUPS_BUDGETED: usize = PERMISSIONS_MAX;
+/// The credentials of an average group that a checkpoint has room for.
+const GROUP_CREDENTIALS_BUDGETED: usize = 4;
 
 const _: () = assert!(
     REDRIVEN_BYTES_MAX
@@ -51,8 +53,8 @@ const _: () = assert!(
         + ALL_REQUESTS_BYTES_MAX
         + PRODUCERS_MAX * (FIELDS_BYTES + PRODUCER_RESULTS_KEPT * ANSWER_BYTES)
         + (DUPLICATE_WINDOW_IDS_MAX + WAITING_IDS_MAX) * KNOWN_ID_BYTES
-        + GROUPS_MAX * (4 * FIELDS_BYTES + NAME_BYTES_MAX)
-        + ALL_TYPES_MAX * (LENGTH_BYTES + ID_BYTES_MAX)
+        + GROUPS_MAX * (5 * FIELDS_BYTES + (1 + GROUP_CREDENTIALS_BUDGETED) * NAME_BYTES_MAX)
+        + ALL_TYPES_MAX * (3 * LENGTH_BYTES + NAME_BYTES_MAX + ID_BYTES_MAX)
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
@@ -152,6 +154,7 @@ mod tests {
     use super::*;
     use crate::group::group_mut;
     use crate::purge_points::PurgePoint;
+    use crate::support_test::filters;
 
     fn add_event(state: &mut StateMachine) {
         state.topics.assign_offsets(TopicId::new(1), (1, 99), state.ts_ms);
@@ -162,7 +165,7 @@ mod tests {
             name: GroupName::new("group").unwrap(),
             topics: vec![TopicName::new("topic").unwrap()],
             start: GroupStart::Earliest,
-            types: DeclaredTypes::Add(vec!["t.v1".to_owned()]),
+            types: DeclaredTypes::Add(filters("topic", ["t.v1"])),
         };
         let mut builder = EntryBuilder::with_capacity(0);
         builder.push(SectionKind::Command, &Command::Checkpoint.encode());

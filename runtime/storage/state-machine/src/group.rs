@@ -10,13 +10,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::{Effect, FailureRecord, GroupSnapshot, OutcomeRefused, Refused};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::dead_letter::DeadLetterRow;
-use tidings_types::name::GroupName;
+use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset};
 
+use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
 use crate::quota::Quota;
 use crate::subscription::Subscription;
@@ -45,8 +47,15 @@ pub(crate) struct Group {
     pub(crate) subscriptions: BTreeMap<TopicId, Subscription>,
     pub(crate) members: BTreeMap<NodeId, Incarnation>,
     pub(crate) removals: Removals,
-    /// The event types that some version of its service handles.
-    pub(crate) types: Arc<BTreeSet<String>>,
+    /// The events that some version of its service handles.
+    pub(crate) filters: Arc<EventFilters>,
+    /// The credentials with which its service has started. They limit its [patterns](crate::pattern_scope).
+    pub(crate) credentials: BTreeSet<CredentialName>,
+    /// The subscriptions that it has only through a pattern.
+    pub(crate) matched_topics: BTreeSet<TopicId>,
+    /// The newest topic at the time when it got a pattern that starts from now. If a pattern reaches such an old topic
+    /// only later, it still skips the history.
+    pub(crate) last_old_topic: TopicId,
     pub(crate) epoch: GroupEpoch,
     pub(crate) dead_letters: DeadLetters,
     /// Paused by an operator.
@@ -58,9 +67,9 @@ pub(crate) struct Group {
     pub(crate) state: Option<StateTotals>,
     /// The limit that an operator has set for the state. The leader enforces it.
     pub(crate) state_bytes_max: Option<u64>,
-    /// The topics that a stateful group no longer reads, each with its end at that time. A new subscription
-    /// continues there, because earlier events may have changed the state.
-    pub(crate) left_topics: BTreeMap<TopicId, Offset>,
+    /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
+    /// subscription continues there, so that no event is handled twice.
+    pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
     /// A stateful group has emitted an event that it handles itself. A reset would apply that event twice: as it
     /// is in the log, and as it is emitted again.
     pub(crate) handles_own_events: bool,
@@ -74,7 +83,10 @@ impl Group {
             subscriptions: BTreeMap::new(),
             members: BTreeMap::new(),
             removals: BTreeMap::new(),
-            types: Arc::default(),
+            filters: Arc::default(),
+            credentials: BTreeSet::new(),
+            matched_topics: BTreeSet::new(),
+            last_old_topic: TopicId::default(),
             epoch: GroupEpoch::FIRST,
             dead_letters: DeadLetters::new(),
             is_paused: false,
@@ -85,6 +97,37 @@ impl Group {
             left_topics: BTreeMap::new(),
             handles_own_events: false,
         }
+    }
+
+    /// The positions that count towards the limits of subscriptions.
+    pub(crate) fn n_positions(&self) -> usize {
+        self.subscriptions.len() + self.left_topics.len()
+    }
+
+    /// Subscribes to a further topic from `floor` on, or from the position where the group has left the topic. Returns
+    /// the number of unsettled events that it skips.
+    pub(crate) fn subscribe(&mut self, topic: TopicId, floor: Offset) -> u64 {
+        let mut cursor = self.left_topics.remove(&topic).unwrap_or(Cursor::new(Offset::ZERO));
+        let n_skipped = floor.get() - cursor.n_acked_in(Offset::ZERO..floor);
+        cursor.ack(Offset::ZERO..floor);
+        self.subscriptions.insert(topic, Subscription::new(cursor));
+        n_skipped
+    }
+
+    /// Stops reading a topic, and keeps the position and the dead letters. Outcomes of its events no longer count.
+    pub(crate) fn leave_topic(&mut self, topic: TopicId, quota: &mut Quota) {
+        let Some(mut subscription) = self.subscriptions.remove(&topic) else { return };
+        self.matched_topics.remove(&topic);
+        self.left_topics.insert(topic, subscription.cursor().clone());
+        // The seek releases the quota of the subscription's failures.
+        subscription.seek(Offset::ZERO, quota);
+        self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
+    }
+
+    /// Redriven events count too.
+    pub(crate) fn has_dead_letters_of(&self, topic: TopicId) -> bool {
+        0 < self.dead_letters.stored_of(topic).n_rows
+            || 0 < self.dead_letters.n_redriven_from(topic, Offset::ZERO)
     }
 
     /// How often this incarnation was removed from the group.
@@ -357,11 +400,13 @@ impl Group {
         let subscription = |(&topic, subscription): (&TopicId, &Subscription)| {
             subscription.snapshot(topic, topics.end(topic))
         };
+        let named = |&topic: &TopicId| Some((topic, topics.get(topic)?.name.clone()));
         GroupSnapshot {
             group,
             name: self.name.clone(),
             subscriptions: self.subscriptions.iter().map(subscription).collect(),
-            types: BTreeSet::clone(&self.types),
+            topic_names: self.subscriptions.keys().filter_map(named).collect(),
+            filters: EventFilters::clone(&self.filters),
             epoch: self.epoch,
             members: self.members(),
             removals: self.removal_counts(),
@@ -404,6 +449,7 @@ impl Group {
             let is_open = self.check_open(topic, offset, topics).is_ok();
             0 < n_crashes && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)
-            && self.left_topics.iter().all(|(&topic, &left_at)| left_at <= topics.end(topic))
+            && self.left_topics.iter().all(|(&topic, cursor)| cursor.is_sound(topics.end(topic)))
+            && self.matched_topics.iter().all(|topic| self.subscriptions.contains_key(topic))
     }
 }

@@ -19,7 +19,7 @@ use tidings_types::timer::TIMER_TYPE;
 
 use crate::naive_test::records;
 use crate::state::StateMachine;
-use crate::support_test::{GROUP, TOPIC, apply, command, create_group, event_state};
+use crate::support_test::{GROUP, TOPIC, apply, command, create_group, event_state, filters};
 use crate::totals::StateTotals;
 use crate::view::EventState;
 
@@ -35,7 +35,7 @@ fn stateful() -> StateMachine {
 fn declare(state: &mut StateMachine, types: &[&str]) {
     let name = GroupName::new("group").unwrap();
     let topics = vec![TopicName::new("topic").unwrap(), name.timer_topic().unwrap()];
-    let types = DeclaredTypes::Replace(types.iter().map(|&kind| kind.to_owned()).collect());
+    let types = DeclaredTypes::Replace(filters("topic", types));
     command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
         .unwrap();
 }
@@ -188,7 +188,7 @@ fn rollback_keeps_the_type_of_timers_while_there_are_timers() {
     let types_after_rollback = |timers| {
         let mut state = after_first_event(&[TIMER_TYPE], row(timers));
         declare(&mut state, &[]);
-        state.groups().next().unwrap().types.len()
+        state.groups().next().unwrap().filters.len()
     };
     assert_eq!([types_after_rollback(&["unpaid"]), types_after_rollback(&[])], [1, 0]);
 }

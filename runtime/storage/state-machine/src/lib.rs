@@ -60,6 +60,8 @@ mod state;
 
 mod shares;
 
+mod pattern_scope;
+
 mod retention;
 
 mod garbage;
@@ -113,9 +115,13 @@ mod disk_usage_test;
 #[cfg(test)]
 mod shares_test;
 
+#[cfg(test)]
+mod patterns_test;
+
 pub use checkpoint::DecodeError;
 pub use instances::{Credentials, Instance};
 pub use losses::{Loss, LossCause, LossRecord};
+pub use pattern_scope::PatternScopeView;
 pub use request_table::Answer;
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;

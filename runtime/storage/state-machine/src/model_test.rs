@@ -11,6 +11,7 @@ use proptest::test_runner::TestRunner;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{BatchReply, Effect};
 use tidings_types::event::NewEvent;
+use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{
@@ -30,6 +31,7 @@ use tidings_types::store::{StoreWrite, Table};
 
 use crate::naive_test::{Model, records};
 use crate::state::StateMachine;
+use crate::support_test::filters;
 
 /// A section before it is known which sequence is next and which epoch is current.
 #[derive(Clone, Debug)]
@@ -130,7 +132,7 @@ enum Op {
     },
     ForgetType {
         group: u32,
-        event_type: String,
+        filters: EventFilters,
     },
     Join {
         group: u32,
@@ -196,13 +198,19 @@ fn lag() -> impl Strategy<Value = Lag> {
     prop_oneof![3 => Just(0), 1 => 1_usize..12]
 }
 
-fn event_type() -> impl Strategy<Value = String> {
-    (1_u8..4).prop_map(|version| format!("t.v{version}"))
+/// Patterns depend on credentials, so `patterns_test.rs` has a model of its own for them.
+fn some_filters() -> impl Strategy<Value = EventFilters> {
+    let topic = prop::sample::select(vec!["topic-0", "topic-1"]);
+    let filter = (topic, prop::sample::select(vec!["t.v1", "*"]))
+        .prop_map(|(topic, kind)| EventFilter::new(topic.parse().unwrap(), kind));
+    prop::collection::vec(filter, 0..3).prop_map(EventFilters::from)
 }
 
 fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
-    let types = || prop::collection::vec(event_type(), 0..3);
-    prop_oneof![types().prop_map(DeclaredTypes::Add), types().prop_map(DeclaredTypes::Replace)]
+    prop_oneof![
+        some_filters().prop_map(DeclaredTypes::Add),
+        some_filters().prop_map(DeclaredTypes::Replace)
+    ]
 }
 
 fn outcome() -> impl Strategy<Value = Op> {
@@ -279,8 +287,8 @@ fn other() -> impl Strategy<Value = Op> {
         2 => (0_u8..3, topics, start, declared_types())
             .prop_map(|(name, topics, start, types)| Op::CreateGroup { name, topics, start, types }),
         1 => (group_number(), topic_number()).prop_map(|(group, topic)| Op::Unsubscribe { group, topic }),
-        1 => (group_number(), event_type())
-            .prop_map(|(group, event_type)| Op::ForgetType { group, event_type }),
+        1 => (group_number(), some_filters())
+            .prop_map(|(group, filters)| Op::ForgetType { group, filters }),
         4 => (member.clone(), prop_oneof![2 => Just(0), 2 => Just(1), 1 => 2_u32..4])
             .prop_map(|((group, node, incarnation), n_removals)| {
                 Op::Join { group, node, incarnation, n_removals }
@@ -378,7 +386,7 @@ fn entries() -> impl Strategy<Value = Entries> {
         name,
         topics: vec![0, 1],
         start: GroupStart::Earliest,
-        types: DeclaredTypes::Add(vec!["t.v1".to_owned()]),
+        types: DeclaredTypes::Add(filters("topic-0", ["t.v1"])),
     };
     let join = |group| Op::Join { group, node: 1, incarnation: 1, n_removals: 0 };
     let setup = (0, vec![group(0), group(1), join(1), join(2)], false);
@@ -518,8 +526,8 @@ fn command(op: Op, model: &Model) -> Command {
         Op::Unsubscribe { group, topic } => {
             Command::Unsubscribe { group: GroupId::new(group), topic: TopicId::new(topic) }
         }
-        Op::ForgetType { group, event_type } => {
-            Command::ForgetType { group: GroupId::new(group), event_type, n_unsettled: 1 }
+        Op::ForgetType { group, filters } => {
+            Command::ForgetType { group: GroupId::new(group), filters, n_unsettled: 1 }
         }
         Op::CreateGroup { name, topics, start, types } => {
             let topics = topics.into_iter().map(topic_name).collect();

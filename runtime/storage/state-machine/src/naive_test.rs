@@ -9,6 +9,7 @@ use tidings_types::effect::{
     OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot,
 };
 use tidings_types::event::NewEvent;
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks, NextAttempt};
 use tidings_types::layout::command::{Command, DeadLetter, DeclaredTypes, GroupStart, PoisonEvent};
@@ -100,7 +101,7 @@ struct Group {
     /// When the last member left.
     idle_since_ms: u64,
     epoch: u32,
-    types: BTreeSet<String>,
+    filters: EventFilters,
 }
 
 /// A records section with `n_events` small events.
@@ -538,7 +539,7 @@ impl Model {
                 Ok(CommandReply::Group(self.create_group(name, topics, start, types)))
             }
             Command::Unsubscribe { group, topic } => self.unsubscribe(group, topic),
-            Command::ForgetType { group, event_type, .. } => self.forget_type(group, event_type),
+            Command::ForgetType { group, filters, .. } => self.forget_type(group, &filters),
             Command::JoinGroup { group, node, incarnation } => {
                 self.join(group, node, incarnation, 0)
             }
@@ -937,6 +938,9 @@ impl Model {
         found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
         found.failed.retain(|event_ref, _| event_ref.0 != topic);
         found.next_epoch();
+        let name = self.topics[topic.get() as usize - 1].0.as_str();
+        let filters = &mut self.groups[group.get() as usize - 1].filters;
+        *filters = filters.select(|it| it.topic.as_str() != name);
         let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
         self.effects.push(Effect::SeekApplied(snapshot));
         Ok(CommandReply::Done)
@@ -1014,15 +1018,15 @@ impl Model {
                 members: BTreeMap::new(),
                 idle_since_ms: self.ts_ms,
                 epoch: 1,
-                types: BTreeSet::new(),
+                filters: EventFilters::default(),
             });
         }
-        let types_before = self.groups[idx].types.clone();
-        match types {
-            DeclaredTypes::Add(types) => self.groups[idx].types.extend(types),
-            DeclaredTypes::Replace(types) => self.groups[idx].types = types.into_iter().collect(),
-        }
-        let mut has_changed = known.is_none() || self.groups[idx].types != types_before;
+        let before = self.groups[idx].filters.clone();
+        self.groups[idx].filters = match types {
+            DeclaredTypes::Add(added) => before.iter().chain(added.iter()).cloned().collect(),
+            DeclaredTypes::Replace(filters) => filters,
+        };
+        let mut has_changed = known.is_none() || self.groups[idx].filters != before;
         let (mut is_replayed, mut missed) = (false, Vec::new());
         for name in topics {
             let topic = self.ensure_topic(name);
@@ -1060,10 +1064,16 @@ impl Model {
         GroupId::new(idx as u32 + 1)
     }
 
-    fn forget_type(&mut self, group: GroupId, event_type: String) -> Result<CommandReply, Refused> {
-        if !self.group(group).ok_or(Refused::NoSuchGroup { group })?.types.remove(&event_type) {
-            return Err(Refused::NoSuchType { event_type });
+    fn forget_type(
+        &mut self,
+        group: GroupId,
+        filters: &EventFilters,
+    ) -> Result<CommandReply, Refused> {
+        let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
+        if !filters.iter().any(|it| found.filters.contains(it)) {
+            return Err(Refused::NoSuchType);
         }
+        found.filters = found.filters.select(|it| !filters.contains(it));
         let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
         self.effects.push(Effect::GroupChanged(snapshot));
         Ok(CommandReply::Done)
@@ -1150,7 +1160,12 @@ impl Model {
             group: id,
             name: group.name.clone(),
             subscriptions: group.starts.keys().map(subscription).collect(),
-            types: group.types.clone(),
+            topic_names: group
+                .starts
+                .keys()
+                .map(|&it| (it, self.topics[it.get() as usize - 1].0.clone()))
+                .collect(),
+            filters: group.filters.clone(),
             epoch: GroupEpoch::new(group.epoch),
             members: group.members.clone().into_iter().collect(),
             removals: group.removal_counts(),
@@ -1230,7 +1245,7 @@ impl Model {
             name: snapshot.name,
             members: snapshot.members,
             subscriptions: snapshot.subscriptions.iter().map(subscription).collect(),
-            types: snapshot.types,
+            filters: snapshot.filters,
             n_dead: group.dead.len(),
             n_redriven: group.redriven.len(),
             dead_letter_bytes: group.dead_letter_bytes(),

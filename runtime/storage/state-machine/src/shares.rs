@@ -64,12 +64,11 @@ impl StateMachine {
 
         let is_read = |topic| known.is_some_and(|it| it.subscriptions.contains_key(&topic));
         let n_new = topics.iter().filter(|it| !self.topics.id(it).is_some_and(is_read)).count();
-        let subscriptions = usage(|it| it.subscriptions.len() + it.left_topics.len());
+        let subscriptions = usage(Group::n_positions);
         Share::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, subscriptions, n_new)?;
 
-        let (DeclaredTypes::Add(types) | DeclaredTypes::Replace(types)) = types;
-        let n_new =
-            types.iter().filter(|&kind| known.is_none_or(|it| !it.types.contains(kind))).count();
-        Share::EventTypes.check(ALL_TYPES_MAX, usage(|it| it.types.len()), n_new)
+        let is_new = |filter: &&_| known.is_none_or(|it| it.filters.position(filter).is_none());
+        let n_new = types.filters().iter().filter(is_new).count();
+        Share::EventTypes.check(ALL_TYPES_MAX, usage(|it| it.filters.len()), n_new)
     }
 }

@@ -11,7 +11,7 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::share::{Share, ShareExceeded};
 
 use crate::state::StateMachine;
-use crate::support_test::{TOPIC, command, names};
+use crate::support_test::{TOPIC, command, filters, names};
 
 /// The groups `NAME-0` and so on, and the topics that begin with `a`.
 fn permissions(name: &str, n_groups: usize) -> Permissions {
@@ -45,7 +45,7 @@ fn group(name: &str, number: usize, topics: &[String], n_types: usize) -> Comman
         name: GroupName::new(format!("{name}-0.d{number:016x}")).unwrap(),
         topics: topics.iter().map(|it| TopicName::new(it).unwrap()).collect(),
         start: GroupStart::Earliest,
-        types: DeclaredTypes::Add(names("type", n_types)),
+        types: DeclaredTypes::Add(filters("a", names("type", n_types))),
     }
 }
 

@@ -39,9 +39,9 @@ impl FailedAttempts {
 }
 
 impl Subscription {
-    /// A subscription that starts at `floor`.
-    pub(crate) const fn new(floor: Offset) -> Self {
-        Self { cursor: Cursor::new(floor), failed: ChunkedMap::new(), n_paused: 0 }
+    /// A subscription without failed attempts.
+    pub(crate) const fn new(cursor: Cursor) -> Self {
+        Self { cursor, failed: ChunkedMap::new(), n_paused: 0 }
     }
 
     pub(crate) const fn cursor(&self) -> &Cursor {
@@ -76,7 +76,7 @@ impl Subscription {
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
         self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));
-        *self = Self::new(to);
+        *self = Self::new(Cursor::new(to));
     }
 
     /// Records a failed attempt on an unsettled event and returns all its failures.

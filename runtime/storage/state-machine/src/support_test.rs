@@ -1,6 +1,7 @@
 //! Test helpers that apply single sections to a state.
 
 use tidings_types::effect::{CommandReply, Effect, OutcomeRefused, Refused};
+use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::layout::command::{Command, DeadLetter, DeadReason, DeclaredTypes, GroupStart};
@@ -44,6 +45,11 @@ pub(super) fn create_group(
     let topics = topics.iter().map(|topic| TopicName::new(topic).unwrap()).collect();
     let types = DeclaredTypes::default();
     command(state, Command::CreateGroup { name, topics, start: GroupStart::Earliest, types })
+}
+
+/// A filter for each of these types, all with one topic or pattern.
+pub(super) fn filters(topic: &str, types: impl IntoIterator<Item: AsRef<str>>) -> EventFilters {
+    types.into_iter().map(|it| EventFilter::new(topic.parse().unwrap(), it.as_ref())).collect()
 }
 
 pub(super) fn names(prefix: &str, n_names: usize) -> Vec<String> {

@@ -1,9 +1,11 @@
 //! The topics: their names, offsets and retention.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::credential::TopicPattern;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
@@ -56,6 +58,24 @@ impl Topics {
     /// All topics, by id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (TopicId, &Topic)> {
         self.by_id.iter().map(|(&id, topic)| (id, topic))
+    }
+
+    /// The topics that a pattern matches, by name.
+    pub(crate) fn matching<'a>(
+        &'a self,
+        pattern: &'a TopicPattern,
+    ) -> impl Iterator<Item = (TopicId, &'a TopicName)> {
+        let prefix = pattern.prefix().unwrap_or_else(|| pattern.as_str());
+        self.by_name
+            .range::<str, _>((Bound::Included(prefix), Bound::Unbounded))
+            .take_while(move |(name, _)| name.as_str().starts_with(prefix))
+            .filter(|(name, _)| pattern.matches(name))
+            .map(|(name, &id)| (id, name))
+    }
+
+    /// The topics that are newer than `last`.
+    pub(crate) fn after(&self, last: TopicId) -> impl Iterator<Item = &Topic> {
+        self.by_id.range((Bound::Excluded(last), Bound::Unbounded)).map(|(_, topic)| topic)
     }
 
     /// Whether the limit allows this many more topics.

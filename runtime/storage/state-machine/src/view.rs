@@ -1,12 +1,12 @@
 //! Read-only views of the state for operators: topics, groups and single events.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::credential::Credential;
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
@@ -42,8 +42,8 @@ pub struct GroupView {
     pub name: GroupName,
     pub members: Vec<(NodeId, Incarnation)>,
     pub subscriptions: Vec<SubscriptionView>,
-    /// The event types, with their versions, that some version of the group's service handles.
-    pub types: BTreeSet<String>,
+    /// The events that some version of the group's service handles.
+    pub filters: EventFilters,
     /// Number of dead letters.
     pub n_dead: usize,
     /// Number of redriven events that are not settled yet.
@@ -134,10 +134,30 @@ impl StateMachine {
         let shown = |topic| self.topic_name(topic).map(TopicName::shown);
         let name = shown(topic);
         let reads = |group: &&Arc<Group>| group.subscriptions.keys().any(|&it| shown(it) == name);
-        let reader =
-            |it: &Arc<Group>| TopicReader { group: it.name.clone(), types: Arc::clone(&it.types) };
+        let reader = |group: &Arc<Group>| {
+            let filters =
+                group.filters.select(|it| name.is_some_and(|name| it.topic.includes(name)));
+            TopicReader {
+                group: group.name.clone(),
+                types: filters.iter().filter_map(|it| it.event_type.clone()).collect(),
+                // A bridge declares no filters.
+                takes_every_type: group.filters.is_empty() || !filters.with_type(None).is_empty(),
+            }
+        };
         let readers = self.groups.values().filter(reads).map(reader).collect();
         TopicTypes { readers, schemas: self.schemas.of(topic).to_vec() }
+    }
+
+    /// A group that keeps a topic from being removed. A pattern does so only until its group has handled all events.
+    pub fn group_that_needs(&self, topic: TopicId) -> Option<GroupId> {
+        let needs = |group: &Group| {
+            group.has_dead_letters_of(topic)
+                || group.subscriptions.get(&topic).is_some_and(|it| {
+                    !group.matched_topics.contains(&topic)
+                        || it.cursor().floor() < self.topics.end(topic)
+                })
+        };
+        self.groups.iter().find(|(_, group)| needs(group)).map(|(&id, _)| id)
     }
 
     /// All groups, by id.
@@ -325,7 +345,7 @@ impl StateMachine {
             name: group.name.clone(),
             members: group.members.iter().map(|(&node, &start)| (node, start)).collect(),
             subscriptions: subscriptions.collect(),
-            types: BTreeSet::clone(&group.types),
+            filters: EventFilters::clone(&group.filters),
             n_dead: group.dead_letters.stored().n_rows as usize,
             n_redriven: group.dead_letters.n_redriven(),
             dead_letter_bytes: group.dead_letters.held_bytes(),

@@ -52,7 +52,10 @@ impl Admin {
                 topics,
                 start: GroupStart::Earliest,
                 types: DeclaredTypes::Add(
-                    EventType::DECLARED.map(|it| it.name().to_owned()).into(),
+                    reads
+                        .iter()
+                        .flat_map(|&topic| EventType::DECLARED.map(|it| it.filter(topic)))
+                        .collect(),
                 ),
             }
         });

@@ -52,10 +52,11 @@ impl Simulation {
         for group in self.admin.groups().to_vec() {
             if self.versions(group).all(|it| it == Version::Old) && self.forgetting.insert(group) {
                 self.stats.forgotten_types += 1;
-                let event_type = EventType::Added.name().to_owned();
+                let filters =
+                    (0..self.plan.n_topics).map(|it| EventType::Added.filter(it)).collect();
                 self.admin.request(AdminRequest::Command(Command::ForgetType {
                     group,
-                    event_type,
+                    filters,
                     n_unsettled: 0,
                 }));
             }

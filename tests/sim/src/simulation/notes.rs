@@ -44,7 +44,7 @@ impl Simulation {
             Note::RemovedFromGroup(group) => {
                 self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
             }
-            Note::Rejoined(_) => {}
+            Note::Rejoined(_) | Note::TopicNamed(..) => {}
             Note::RejoinForbidden(_, forbidden) => {
                 self.trace.line(self.now_us, || format!("{id} cannot join again: {forbidden}"));
             }

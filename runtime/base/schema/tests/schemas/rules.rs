@@ -1,7 +1,6 @@
 //! Which schemas decide about an event, and which schemas are refused themselves.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -29,7 +28,8 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
     };
     let reader = |(group, types): &(&str, &[&str])| TopicReader {
         group: GroupName::new(*group).unwrap(),
-        types: Arc::new(types.iter().map(|&it| it.to_owned()).collect()),
+        types: types.iter().map(|&it| it.to_owned()).collect(),
+        takes_every_type: types.is_empty(),
     };
     let types = TopicTypes {
         schemas: schemas.iter().map(schema).collect(),

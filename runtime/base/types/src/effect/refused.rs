@@ -2,14 +2,14 @@
 
 use thiserror::Error;
 
-use crate::credential::Forbidden;
+use crate::credential::{Forbidden, TopicPattern};
 use crate::disk_share::{DiskShares, Holder};
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
-    CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
-    INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX, SCHEMA_BYTES_MAX,
-    TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX,
+    GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
+    SCHEMA_BYTES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -100,7 +100,10 @@ pub enum Refused {
     Outcome(OutcomeRefused),
     #[error("the group has members; stop its service and try again after 10 s")]
     GroupInUse { group: GroupId },
-    #[error("cannot remove the topic: groups read it; `tidings topic show` lists them")]
+    #[error(
+        "cannot remove the topic: groups read it by its name, or have not handled all of its events; \
+         `tidings topic show` lists them"
+    )]
     TopicInUse { topic: TopicId, group: GroupId },
     #[error(
         "the scheduled events of the topic have reached its quota of {} GiB",
@@ -110,12 +113,13 @@ pub enum Refused {
     #[error("scheduled events were removed after they were read")]
     ScheduleChanged,
     #[error(
-        "event type limit reached: {GROUP_TYPES_MAX} types per group, {ALL_TYPES_MAX} over all \
-         groups; `tidings group forget --help` says how to give up types that are no longer used"
+        "event type limit reached: {GROUP_TYPES_MAX} types and {GROUP_PATTERNS_MAX} patterns per group, and \
+         {ALL_TYPES_MAX} types over all groups, where a type counts for each of its topics; \
+         `tidings group forget --help` says how to give up types that are no longer used"
     )]
     TooManyTypes,
-    #[error("group does not remember the event type {event_type:?}")]
-    NoSuchType { event_type: String },
+    #[error("group does not remember the event type")]
+    NoSuchType,
     #[error("credential {name} does not exist")]
     NoSuchCredential { name: CredentialName },
     #[error("credential {name} exists already")]
@@ -194,6 +198,15 @@ pub enum Refused {
     DiskFull,
     #[error(transparent)]
     ShareExceeded(#[from] ShareExceeded),
+    #[error(
+        "the group would read the topic again through its pattern {pattern}; unsubscribe from that pattern"
+    )]
+    MatchesPattern { pattern: TopicPattern },
+    #[error(
+        "the group no longer reads the topic {topic}; discard its dead letters of that topic, or let it read \
+         the topic again"
+    )]
+    TopicLeft { topic: TopicName },
 }
 
 impl DiskShares {
@@ -235,7 +248,7 @@ impl Refused {
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
-            | Self::NoSuchType { .. }
+            | Self::NoSuchType
             | Self::NoSuchCredential { .. }
             | Self::Outcome(_)
             | Self::OutdatedJoin { .. } => RetryClass::AfterRefresh,
@@ -255,6 +268,8 @@ impl Refused {
             | Self::DeadLetterTooLarge { .. }
             | Self::GroupInUse { .. }
             | Self::HasDeadLetters
+            | Self::MatchesPattern { .. }
+            | Self::TopicLeft { .. }
             | Self::NotStateful
             | Self::Stateful
             | Self::AppliesTwice

@@ -11,6 +11,7 @@ use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
 use crate::disk_share::DiskShares;
+use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
@@ -39,7 +40,8 @@ pub enum Command {
         topics: Vec<TopicName>,
         /// Initial position on newly subscribed topics.
         start: GroupStart,
-        /// The event types that the group's service handles.
+        /// The events that the group's service handles. The group also subscribes to the present and later topics of
+        /// their patterns.
         types: DeclaredTypes,
     },
     /// A process joins a group. It replaces an older incarnation of its node at once.
@@ -143,7 +145,8 @@ pub enum Command {
     SetRetention { topic: TopicId, retention: TopicRetention },
     /// Deletes a group without members, with its positions, dead letters, state and timers.
     RemoveGroup { group: GroupId },
-    /// Deletes a topic that no group reads. A purge frees the space of its events.
+    /// Deletes a topic that no group needs: a group that reads it only through a pattern must have handled its events.
+    /// A purge frees the space of its events.
     RemoveTopic { topic: TopicId },
     /// Stores events that are appended to their topic later, each at its time.
     Schedule {
@@ -167,9 +170,10 @@ pub enum Command {
         /// Selects one of these events.
         key: Option<ScheduleKey>,
     },
-    /// Removes an event type from the types that a group remembers. Its events then no longer wait
-    /// for a member that handles them. The proposer has found at most `n_unsettled` such events.
-    ForgetType { group: GroupId, event_type: String, n_unsettled: u64 },
+    /// Removes filters that a group remembers. Their events then no longer wait for a member that handles them, and
+    /// the group leaves the topics that it has read only through their patterns. The proposer has found at most
+    /// `n_unsettled` such events.
+    ForgetType { group: GroupId, filters: EventFilters, n_unsettled: u64 },
     /// Creates, changes or revokes a credential.
     ChangeCredential { name: CredentialName, change: CredentialChange },
     /// Gives a service instance its id. The node that proposes it has checked the instance's secret.
@@ -183,8 +187,8 @@ pub enum Command {
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
     /// member lease has expired.
     CloseInstance { instance: NodeId, incarnation: Incarnation },
-    /// Deletes the position of a group on a topic. Refused while the group has members, or dead letters of
-    /// that topic.
+    /// Deletes the position of a group on a topic, and the filters that name the topic. Refused while the group has
+    /// members, dead letters of that topic, or a pattern that matches it.
     Unsubscribe { group: GroupId, topic: TopicId },
     /// Takes timers of a stateful group out of their index, and appends their events.
     FireTimers {
@@ -262,20 +266,26 @@ pub enum CredentialChange {
     Revoke,
 }
 
-/// How a service changes the event types that its group remembers. Each type has its version, as in
-/// `user.signed_up.v1`.
+/// How a service changes the event types that its group remembers. Each type comes with its topics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeclaredTypes {
     /// The group also keeps its other types, because other processes may run another version.
-    Add(Vec<String>),
+    Add(EventFilters),
     /// The group forgets its other types, because no other process runs it.
-    Replace(Vec<String>),
+    Replace(EventFilters),
+}
+
+impl DeclaredTypes {
+    pub const fn filters(&self) -> &EventFilters {
+        let (Self::Add(filters) | Self::Replace(filters)) = self;
+        filters
+    }
 }
 
 impl Default for DeclaredTypes {
     /// Changes nothing.
     fn default() -> Self {
-        Self::Add(Vec::new())
+        Self::Add(EventFilters::default())
     }
 }
 

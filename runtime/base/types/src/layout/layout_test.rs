@@ -18,6 +18,7 @@ use super::transaction::Transaction;
 use crate::credential::Verifier;
 use crate::disk_share::{DiskShares, Holder};
 use crate::event::NewEvent;
+use crate::filter::{EventFilter, EventFilters};
 use crate::id::InstanceNonce;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, ShardId, TopicId};
 use crate::layout::command::CredentialChange;
@@ -124,9 +125,14 @@ fn poison_event() -> impl Strategy<Value = PoisonEvent> {
     })
 }
 
+fn filters() -> impl Strategy<Value = EventFilters> {
+    let filter = ("[a-z]{1,5}\\*?", prop::option::of("\\PC{0,20}"))
+        .prop_map(|(topic, event_type)| EventFilter { topic: topic.parse().unwrap(), event_type });
+    prop::collection::vec(filter, 0..4).prop_map(EventFilters::from)
+}
+
 fn declared_types() -> impl Strategy<Value = DeclaredTypes> {
-    let types = || prop::collection::vec("\\PC{0,20}", 0..4);
-    prop_oneof![types().prop_map(DeclaredTypes::Add), types().prop_map(DeclaredTypes::Replace)]
+    prop_oneof![filters().prop_map(DeclaredTypes::Add), filters().prop_map(DeclaredTypes::Replace)]
 }
 
 /// Commands that declare topics, groups and event types.
@@ -139,9 +145,9 @@ fn declarations() -> impl Strategy<Value = Command> {
         (group_name(), topics, start, declared_types()).prop_map(|(name, topics, start, types)| {
             Command::CreateGroup { name, topics, start, types }
         }),
-        (group(), "\\PC{0,20}").prop_map(|(group, event_type)| Command::ForgetType {
+        (group(), filters()).prop_map(|(group, filters)| Command::ForgetType {
             group,
-            event_type,
+            filters,
             n_unsettled: 7
         }),
     ]

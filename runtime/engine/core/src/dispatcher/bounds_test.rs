@@ -1,5 +1,6 @@
 //! The limits of the dispatcher, each under the load that reaches it.
 
+use tidings_types::filter::EventFilter;
 use tidings_types::id::{NodeId, TopicId, WorkerId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::{Command, DeadReason};
@@ -121,8 +122,10 @@ fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
     world.set_pools(200_000, 10_000);
     let (group, topic) = (world.groups[0], world.topics[0]);
     for (node, event_type) in [(1, "t.v1"), (2, "old.v1")] {
-        let declaration =
-            Declaration { handled: Some([event_type.to_owned()].into()), ..Declaration::default() };
+        let declaration = Declaration {
+            handled: Some(vec![EventFilter::of_type(event_type)].into()),
+            ..Declaration::default()
+        };
         world.declare(NodeId::new(node), group, declaration);
     }
     world.lead();

@@ -480,7 +480,7 @@ impl World {
                     let found = self.workers.get_mut(&(node, group, worker)).unwrap();
                     found.reports.extend(found.batches.recall(batch, when, now));
                 }
-                Output::WorkerReady { .. } => {}
+                Output::WorkerReady { .. } | Output::Note(crate::Note::TopicNamed(..)) => {}
                 other => panic!("{other:?} is no output of a member"),
             }
         }

@@ -13,13 +13,13 @@
 //! delivers nothing until every listed member has resumed or was removed: a key that still runs at
 //! one member must not start at another.
 
-use std::collections::BTreeSet;
 use std::iter::once;
 use std::mem;
 use std::ops::Range;
 use std::time::Duration;
 
 use tidings_types::effect::{Effect, GroupSnapshot, OutcomeRefused};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{Incarnation, NodeId, TopicId, WorkerId};
 use tidings_types::layout::acks::{FailureClass, NextAttempt};
 use tidings_types::layout::command::DeadReason;
@@ -72,8 +72,8 @@ pub(super) struct GroupDispatcher {
     /// Batches before this one were delivered before the last seek of this term. Only the successes
     /// of these batches still count.
     pub(super) first_batch: Option<BatchId>,
-    /// The event types that any version of the service has declared.
-    types: BTreeSet<String>,
+    /// The events that any version of the service has declared.
+    filters: EventFilters,
     /// Paused by an operator.
     is_paused: bool,
     /// Delivery is on hold for a seek, until the seek is applied or abandoned.
@@ -100,10 +100,17 @@ impl GroupDispatcher {
             self.scheduler.require_rows();
             self.members.require_state();
         }
+        let known = self.scheduler.types.topics().keys().copied();
+        for topic in known.filter(|it| !snapshot.topic_names.contains_key(it)).collect::<Vec<_>>() {
+            self.scan.remove_subscription(topic, step);
+            self.scheduler.settle(topic, Offset::ZERO..Offset::new(u64::MAX));
+            self.members.forget_topic(topic);
+        }
+        self.scheduler.types.set_topics(&snapshot.topic_names);
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
-        self.types.clone_from(&snapshot.types);
+        self.filters.clone_from(&snapshot.filters);
         for &(topic, offset, n_crashes) in &snapshot.poison_events {
             self.change_history((topic, offset), |history| history.n_crashes = n_crashes);
         }
@@ -273,7 +280,7 @@ impl GroupDispatcher {
     /// Members have come or gone, or have declared their services.
     pub(super) fn update_declarations(&mut self) {
         let declarations: Vec<_> = self.members.declarations().collect();
-        self.scheduler.declare(&self.types, &declarations);
+        self.scheduler.declare(&self.filters, &declarations);
     }
 
     /// See [`Dispatcher::is_group_idle`](crate::dispatcher::Dispatcher::is_group_idle).
@@ -474,8 +481,8 @@ impl GroupDispatcher {
         let n_with_last_key = if self.is_stateful() { member.speed.run_size() } else { n_events };
         let adaptive = BatchSize::Adaptive { n_events, n_with_last_key };
         let declaration = member.declaration.as_ref()?;
-        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|event| {
-            let is_batched = declaration.is_batched(event.kind());
+        let first = self.scheduler.peek(member_idx, AttemptKind::First).map(|id| {
+            let is_batched = self.scheduler.is_batched(id, declaration);
             if is_batched { BatchSize::Fixed(declaration.batching) } else { adaptive }
         });
         let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
@@ -511,7 +518,16 @@ impl GroupDispatcher {
         let events = ids.iter().copied().map(Some).collect();
         let (n_reported, failed_keys) = (0, FailedKeys::default());
         scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported, failed_keys });
-        members.send(member, ToMember::Deliver { group, batch, deliveries, redriven }, step);
+        let runs = deliveries.chunk_by(|a, b| a.topic == b.topic).filter_map(<[_]>::first);
+        let new_topics = runs
+            .filter(|it| members.get_mut(member).named_topics.insert(it.topic))
+            .filter_map(|it| Some((it.topic, scheduler.types.topics().get(&it.topic)?.clone())))
+            .collect();
+        members.send(
+            member,
+            ToMember::Deliver { group, batch, deliveries, redriven, new_topics },
+            step,
+        );
     }
 
     /// Applies a report.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
-use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::id::{Incarnation, NodeId, TopicId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::seam::millis;
 
@@ -51,6 +51,8 @@ pub(super) struct GroupMember {
     pub(super) declaration: Option<Declaration>,
     pub(super) n_workers: usize,
     pub(super) speed: HandlerSpeed,
+    /// The topics whose names it has got in its current session.
+    pub(super) named_topics: BTreeSet<TopicId>,
     /// Since when the node has had no connected process that is a member, in cluster time.
     absent_since_ms: Option<u64>,
     pub(super) process: MemberProcess,
@@ -167,6 +169,13 @@ impl GroupMembers {
         self.get_mut(member_idx).declaration = declaration.filter(is_fit);
     }
 
+    /// The group no longer reads this topic.
+    pub(super) fn forget_topic(&mut self, topic: TopicId) {
+        for member in &mut self.members {
+            member.named_topics.remove(&topic);
+        }
+    }
+
     /// Requires every member to resume before anything is delivered.
     pub(super) fn await_resumes(&mut self) {
         let listed = |member: &GroupMember| {
@@ -187,6 +196,7 @@ impl GroupMembers {
                 declaration: None,
                 n_workers: 0,
                 speed: HandlerSpeed::default(),
+                named_topics: BTreeSet::new(),
                 absent_since_ms: None,
                 process: MemberProcess::default(),
             });
@@ -283,6 +293,7 @@ impl GroupMembers {
     ) -> bool {
         self.get_mut(member_idx).n_workers = service.as_ref().map_or(0, |it| it.n_workers as usize);
         self.get_mut(member_idx).process.must_resume = false;
+        self.get_mut(member_idx).named_topics.clear();
         self.declare(member_idx, service.filter(|it| !it.is_draining).map(|it| it.declaration));
         let member = self.get(member_idx);
         let (resumed, is_member) = (member.node, member.is_member(sessions));

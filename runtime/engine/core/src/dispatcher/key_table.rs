@@ -30,7 +30,7 @@ use tidings_types::offset::Offset;
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::budget::ENTRIES_KEPT;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
-use crate::dispatcher::event_types::{MemberIdx, TypeId};
+use crate::dispatcher::event_types::{MemberIdx, Restriction};
 use crate::dispatcher::tenants::{TenantId, Turn};
 use crate::dispatcher::tracked_events::{
     KeyId, Order, Stage, TrackedEvent, TrackedEvents, TrackedId,
@@ -412,7 +412,7 @@ pub(super) struct Route {
     pub(super) purpose: Purpose,
     pub(super) breaker: BreakerId,
     pub(super) failed_at: FailedAt,
-    pub(super) restriction: Option<TypeId>,
+    pub(super) restriction: Option<Restriction>,
 }
 
 /// The reason why the next event of a key waits.
@@ -422,14 +422,14 @@ pub(super) enum Queue {
     Ready(AttemptKind),
     /// A free worker of this member, which has outcomes of the key that are not committed.
     ReadyAt(MemberIdx),
-    /// A free worker of a member that accepts this restricted type.
-    ReadyFor(TypeId),
+    /// A free worker of a member that this restriction allows.
+    ReadyFor(Restriction),
     /// A free worker of a member that suits this route.
     Routed(AttemptKind, Route),
     /// The payload of the event.
     Load(AttemptKind),
-    /// The row of the key, in a stateful group; with the type of the event if that is restricted.
-    Row(Option<TypeId>),
+    /// The row of the key, in a stateful group; with the restriction of the event.
+    Row(Option<Restriction>),
     /// Room for a larger row.
     StateLimit,
     /// The end of its back-off.
@@ -442,8 +442,8 @@ pub(super) enum Queue {
     PoisonEvent,
     /// The circuit breaker of the event.
     Breaker(BreakerId),
-    /// A member that accepts this restricted type, or a place in [`Queue::ReadyFor`].
-    Handler(TypeId),
+    /// A member that this restriction allows, or a place in [`Queue::ReadyFor`].
+    Handler(Restriction),
     /// A permit of its tenant.
     Tenant(TenantId),
 }
@@ -499,6 +499,7 @@ impl KeyQueues {
         match queue {
             Queue::Routed(..) => self.n_routed_keys -= 1,
             _ if queue.is_blocked() => self.n_blocked_events -= n_events,
+            Queue::ReadyFor(_) | Queue::Row(Some(_)) => {}
             // The few other queues are soon needed again.
             _ => return,
         }
@@ -519,6 +520,26 @@ impl KeyQueues {
     /// The rank and the id of the first key.
     pub(super) fn first(&self, queue: Queue) -> Option<(u64, KeyId)> {
         self.queues.get(&queue)?.keys.first().copied()
+    }
+
+    /// The restrictions with keys in [`Queue::ReadyFor`].
+    pub(super) fn ready_restrictions(&self) -> impl Iterator<Item = Restriction> {
+        self.queues.range(Queue::ReadyFor(Restriction::default())..).map_while(|(queue, _)| {
+            match *queue {
+                Queue::ReadyFor(restriction) => Some(restriction),
+                _ => None,
+            }
+        })
+    }
+
+    /// The restrictions with keys in [`Queue::Row`].
+    pub(super) fn row_restrictions(&self) -> impl Iterator<Item = Restriction> {
+        self.queues.range(Queue::Row(Some(Restriction::default()))..).map_while(|(queue, _)| {
+            match *queue {
+                Queue::Row(restriction) => restriction,
+                _ => None,
+            }
+        })
     }
 
     pub(super) fn last_rank(&self, queue: Queue) -> Option<u64> {

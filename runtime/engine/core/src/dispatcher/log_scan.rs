@@ -59,6 +59,22 @@ impl LogScan {
         self.update_behind(topic);
     }
 
+    /// The result of a read that is still running will be ignored.
+    pub(super) fn remove_subscription(&mut self, topic: TopicId, step: &mut StepContext<'_>) {
+        let Some(removed) = self.subscriptions.remove(&topic) else { return };
+        self.fetched.retain(|&(_, other)| other != topic);
+        self.behind.remove(&topic);
+        self.fetched_bytes -= removed.fetched_bytes();
+        self.n_reads_in_flight -= usize::from(removed.reading_from.is_some());
+        if removed.is_failing {
+            step.report_resume(PauseReason::ReadFailed {
+                topic,
+                at: removed.fetched,
+                message: String::new(),
+            });
+        }
+    }
+
     /// New events of a topic. Unless the group `is_served`, they are read again later.
     pub(super) fn accept(&mut self, accepted: &Accepted, is_served: bool) {
         let has_capacity = is_served && self.fetched_bytes < FETCHED_BYTES_MAX;

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use tidings_types::effect::{FailureRecord, RedrivenEvent};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::offset::Offset;
@@ -54,7 +55,7 @@ pub(super) struct Scheduler {
     table: KeyTable,
     index: OffsetIndex,
     batches: InFlightBatches,
-    types: EventTypes,
+    pub(super) types: EventTypes,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
     health: MemberHealth,
@@ -146,7 +147,7 @@ impl Scheduler {
     /// Takes the declarations of the members that serve the group. The strictest limits apply.
     pub(super) fn declare(
         &mut self,
-        remembered: &BTreeSet<String>,
+        remembered: &EventFilters,
         members: &[(MemberIdx, &Declaration)],
     ) {
         // Without members nothing is delivered. The limits must still hold after a restart.

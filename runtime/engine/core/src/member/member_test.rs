@@ -131,6 +131,7 @@ impl Harness {
             batch: BatchId::new(batch),
             deliveries: offsets.iter().map(|&offset| delivery(offset)).collect(),
             redriven: Vec::new(),
+            new_topics: Vec::new(),
         };
         self.receive(START, message)
             .outputs

@@ -105,7 +105,7 @@ impl Actor for SupervisorActor {
         let n_workers = u32::try_from(self.spec.workers).unwrap_or(u32::MAX);
         let now = self.context.shared.clock.now();
         let status = ServiceStatus {
-            kinds: self.spec.declaration.handled.clone().map(Vec::from_iter),
+            handled: self.spec.declaration.handled.clone(),
             is_catching_up: self.spec.is_broadcast
                 && self.spec.has_group()
                 && self.context.shared.is_instance(),

@@ -131,7 +131,7 @@ async fn deadline(parts: &WorkerParts) -> HandlerTimeout {
         let now = parts.clock.now();
         let (running, has_unstarted) = parts.inbox.with_batches(|batches| {
             let running = batches.running().map(|running| {
-                let allowed = (parts.policy)(running.delivery.event.kind()).timeout;
+                let allowed = parts.policy_of(&running.delivery).timeout;
                 (running.since + allowed, allowed)
             });
             (running, batches.has_unstarted())

@@ -11,6 +11,7 @@ use tidings_replica::{EntriesExport, Replica};
 use tidings_resources::descriptors::is_exhausted;
 use tidings_state_machine::TopicView;
 use tidings_store::Store;
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Event};
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
@@ -122,12 +123,12 @@ impl EventReader {
         }
     }
 
-    /// Counts the unsettled events of a group that have this type, with its version. It reads about `bytes_max`
-    /// bytes of events at most.
+    /// Counts the unsettled events of a group that a `forgotten` filter takes, and no `kept` filter. It reads about
+    /// `bytes_max` bytes of events at most.
     pub async fn unsettled_of_type(
         &self,
         group: GroupId,
-        event_type: &str,
+        (forgotten, kept): (&EventFilters, &EventFilters),
         bytes_max: usize,
     ) -> Result<UnsettledOfType, CallError> {
         let query = move |core: &Replica| {
@@ -139,6 +140,10 @@ impl EventReader {
         };
         let (mut n_events, mut keys, mut n_bytes) = (0, BTreeSet::new(), 0);
         for (topic, ranges) in self.commands.inspect_replica(query).await? {
+            let name = self.topic_text(topic);
+            if !forgotten.iter().any(|it| it.topic.includes(&name)) {
+                continue;
+            }
             n_events += ranges.iter().map(|range| u64::from(range.len)).sum::<u64>();
             let mut ranges =
                 ranges.into_iter().map(|it| it.start..it.start.plus(it.len.into())).peekable();
@@ -148,7 +153,8 @@ impl EventReader {
             };
             let look = |StoredEvent { offset, event, .. }| {
                 if ranges.peek().is_some_and(|range| range.contains(&offset)) {
-                    if event.kind() == event_type {
+                    if forgotten.matches(&name, event.kind()) && !kept.matches(&name, event.kind())
+                    {
                         keys.insert(event.key_hash);
                     } else {
                         n_events -= 1;

@@ -269,7 +269,7 @@ fn services(shared: &Shared, blockage: &Blockage) -> BTreeMap<String, ServiceSum
             workers: service.n_workers,
             running: n_running(service),
             restarts: service.n_restarts,
-            kinds: service.kinds.clone(),
+            handled: service.handled.clone(),
             ignored: service.ignored.clone(),
             blocked_by: blockage.blocked_by(group),
             undecodable: service.decode_failures.list(),

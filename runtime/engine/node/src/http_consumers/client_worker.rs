@@ -31,7 +31,6 @@ use crate::shared::service_registry::{ChildState, ChildStatus};
 use crate::telemetry::spans::{self, ProcessSpans};
 
 pub(super) struct ClientWorker {
-    /// The publisher is the node's, and all other parts are the hosted instance's.
     parts: WorkerParts,
     consumer: Arc<Consumer>,
     status: ChildStatus,
@@ -61,9 +60,9 @@ impl InboxOwner for Doorbell {
 }
 
 impl ClientWorker {
-    /// Starts a worker of an instance that `node` hosts. Its id is sent to `doorbell` whenever it may have a batch.
+    /// Starts a worker of a hosted instance. Its id is sent to `doorbell` whenever it may have a batch.
     pub(super) fn start(
-        (node, instance): (&NodeHandle, &NodeHandle),
+        instance: &NodeHandle,
         (consumer, group, worker): (Arc<Consumer>, GroupId, WorkerId),
         doorbell: UnboundedSender<WorkerId>,
         seed: u64,
@@ -78,10 +77,10 @@ impl ClientWorker {
             slot: Arc::new(Arc::<RunningFile>::default().slot(group)),
             reports: ReportSender::new(group, pubsub.clone()),
             member_lease: Arc::clone(&shared.member_lease),
-            policy: Arc::new(|_| HandlerPolicy::default()),
+            policy: Arc::new(|_, _| HandlerPolicy::default()),
             decode_failures: shared.registry.decode_failures(&consumer.group),
             clock: Arc::clone(&shared.clock),
-            publisher: node.publisher(),
+            publisher: instance.publisher(),
             rng: Arc::new(Mutex::new(SplitMix::new(seed))),
             source: None,
         };

@@ -69,10 +69,11 @@ pub(super) async fn join(
     let Consumer { group: name, plan, .. } = consumer;
     node.catch_up().await?;
     plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
+    check_patterns(node, consumer)?;
     let CommandReply::Group(group) = instance.commands.run(plan.create_group(name)).await? else {
         return Err(CommandError::Unknown.into());
     };
-    // The workers need the names of the new topics.
+    // From here on, this node must know the group and its topics.
     node.catch_up().await?;
     instance.shared.groups.insert(group, name);
     if let Err(error) = instance.commands.join_group(group, plan.declaration()).await {
@@ -83,6 +84,18 @@ pub(super) async fn join(
         return Err(error.into());
     }
     Ok(group)
+}
+
+/// The log has only the emitted events of a topic that a broker stores.
+fn check_patterns(node: &NodeHandle, consumer: &Consumer) -> Result<(), LeaseError> {
+    if node.topic_store().is_none() {
+        return Ok(());
+    }
+    let (filters, topics) = (consumer.plan.filters(), node.shared.topics.names());
+    let patterns = filters.patterns();
+    let mut matching =
+        topics.into_iter().filter(|topic| patterns.iter().any(|it| it.matches(topic)));
+    matching.try_for_each(|topic| check_topic(node, consumer, topic))
 }
 
 fn check_topic(node: &NodeHandle, consumer: &Consumer, topic: TopicName) -> Result<(), LeaseError> {

@@ -309,10 +309,10 @@ impl<'a> LeaseTable<'a> {
         if added.is_empty() && removed.is_empty() {
             return;
         }
-        let &Membership { node, instance, consumer, group, .. } = self.member;
+        let &Membership { instance, consumer, group, .. } = self.member;
         for id in added {
             let (place, seed) = ((Arc::clone(consumer), group, id), self.rng.next_u64());
-            let worker = ClientWorker::start((node, instance), place, self.doorbell.clone(), seed);
+            let worker = ClientWorker::start(instance, place, self.doorbell.clone(), seed);
             self.workers.insert(id, worker);
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));

@@ -6,6 +6,7 @@ use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::credential::TopicPattern;
 use tidings_types::event::kind_without_version;
+use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
@@ -56,17 +57,16 @@ impl Plan {
     pub(super) fn create_group(&self, name: &GroupName) -> Command {
         let timers = self.state_version.and_then(|_| name.timer_topic().ok());
         let topics = self.named_topics().into_iter().chain(timers).collect();
-        let types = DeclaredTypes::Add(self.types().into_iter().collect());
+        let types = DeclaredTypes::Add(self.filters());
         Command::CreateGroup { name: name.clone(), topics, start: self.start, types }
     }
 
     pub(super) fn declaration(&self) -> Declaration {
-        let has_catch_all = self.handlers.iter().any(|handler| handler.types.is_empty());
         let batched = self.handlers.iter().filter(|handler| handler.is_batched);
         Declaration {
-            handled: (!has_catch_all || self.state_version.is_some()).then(|| self.types()),
-            ignored: self.ignored.clone(),
-            batched: batched.flat_map(|handler| handler.types.clone()).collect(),
+            handled: Some(self.filters()),
+            ignored: self.ignored.iter().map(|kind| EventFilter::of_type(kind)).collect(),
+            batched: batched.flat_map(PlannedHandler::filters).collect(),
             batching: self.batching,
             limit: self.limit,
             tenant_limit: self.tenant_limit,
@@ -110,8 +110,24 @@ impl Plan {
         }))
     }
 
-    fn types(&self) -> BTreeSet<String> {
-        let expiry = self.state_version.map(|_| EXPIRY_TYPE.to_owned());
-        self.handlers.iter().flat_map(|handler| handler.types.clone()).chain(expiry).collect()
+    pub(super) fn filters(&self) -> EventFilters {
+        let expiry = self.state_version.map(|_| EventFilter::of_type(EXPIRY_TYPE));
+        self.handlers.iter().flat_map(PlannedHandler::filters).chain(expiry).collect()
+    }
+}
+
+impl PlannedHandler {
+    /// The number of its pairs of a topic and a type.
+    pub fn n_filters(&self) -> usize {
+        self.topics.len().max(1) * self.types.len().max(1)
+    }
+
+    fn filters(&self) -> impl Iterator<Item = EventFilter> {
+        let kinds =
+            self.types.iter().map(String::as_str).chain(self.types.is_empty().then_some(ANY_TYPE));
+        kinds.flat_map(|kind| match kind {
+            TIMER_TYPE => vec![EventFilter::of_type(kind)],
+            _ => self.topics.iter().map(|topic| EventFilter::new(topic.clone(), kind)).collect(),
+        })
     }
 }

@@ -3,7 +3,6 @@
 //! They are the rules that the Rust crate applies around its own handlers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
@@ -19,9 +18,6 @@ use crate::http_consumers::request::{Ack, Consumer, Outcome};
 use crate::http_consumers::run::Ending;
 use crate::service::row_edits::{row_of, take_fired, unreadable_state};
 use crate::service::worker_events::{WorkerEvents, WorkerParts};
-
-/// A follower needs a moment to learn of a new topic.
-const UNKNOWN_TOPIC_DELAY: Duration = Duration::from_millis(100);
 
 /// The rules for the events of one worker.
 #[derive(Clone, Copy)]
@@ -39,16 +35,7 @@ impl Rules<'_> {
     pub(super) fn admit(self, delivery: &Delivery, row: Option<&Row>) -> Result<TopicName, Ending> {
         let (plan, event) = (&self.consumer.plan, &delivery.event);
         let topic = self.parts.publisher.topic_name(delivery.topic);
-        let Some(topic) = topic else {
-            let message =
-                "the node of this client does not know the topic of the event yet".to_owned();
-            let (after, class) = (UNKNOWN_TOPIC_DELAY, FailureClass::RetryIn);
-            let retry = DeliveryResult::Retry { after, class, message };
-            return Err((
-                if delivery.given_up.is_some() { DeliveryResult::NotStarted } else { retry },
-                None,
-            ));
-        };
+        let topic = topic.expect("the name of a topic comes with its first event");
         let handler = plan.handler(&topic, event.kind());
         if let Some(error) = &delivery.given_up {
             let reacts =
@@ -158,6 +145,9 @@ impl Rules<'_> {
         let handler =
             topic.and_then(|it| self.consumer.plan.handler(&it, delivery.event.kind()).ok());
         let policy = handler.map(|handler| handler.policy).unwrap_or_default();
-        WorkerEvents::new(WorkerParts { policy: Arc::new(move |_| policy), ..self.parts.clone() })
+        WorkerEvents::new(WorkerParts {
+            policy: Arc::new(move |_, _| policy),
+            ..self.parts.clone()
+        })
     }
 }

@@ -40,9 +40,10 @@ pub(super) async fn run(
     requests: &mut Receiver<Request>,
 ) {
     let (instance, name) = (&hosted.handle, &consumer.group);
+    let declaration = consumer.plan.declaration();
     let status = ServiceStatus {
-        kinds: consumer.plan.declaration().handled.map(Vec::from_iter),
-        ignored: consumer.plan.ignored.clone(),
+        handled: declaration.handled,
+        ignored: declaration.ignored,
         is_catching_up: consumer.plan.is_broadcast,
         ..ServiceStatus::starting(0, Strategy::OneForOne, instance.now())
     };

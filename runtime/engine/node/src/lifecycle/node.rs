@@ -569,7 +569,7 @@ pub(crate) fn check_services(
     for service in services {
         let group = service.group.to_string();
         let n_workers = service.workers;
-        if !service.topics.is_empty() && !(1..=GROUP_WORKERS_MAX).contains(&n_workers) {
+        if service.is_subscriber() && !(1..=GROUP_WORKERS_MAX).contains(&n_workers) {
             return Err(StartError::Workers { group, n_workers });
         }
         if service.group.owned_by(owner).is_err() {

@@ -24,7 +24,8 @@ pub(crate) enum Question {
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
     /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
     Wait(Wait),
-    /// The answer has the ack floor and the next offset of each topic that this group of the instance reads.
+    /// The answer has the id, the ack floor and the next offset of each topic that this group of the instance reads.
+    /// It is `null` if the instance has no such group.
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),

@@ -1,9 +1,8 @@
 //! The state of one service, as nodes and instances report it.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 use tidings_api::{BlockedHandlerInfo, UndecodableInfo};
+use tidings_types::filter::EventFilters;
 
 /// The service of a group in one process.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -18,10 +17,10 @@ pub struct ServiceSummary {
     pub workers: u32,
     pub running: u32,
     pub restarts: u64,
-    /// The event types that it has a handler for; `None` if it takes all.
-    pub kinds: Option<Vec<String>>,
-    /// The event types that it acknowledges without a handler, on purpose.
-    pub ignored: BTreeSet<String>,
+    /// The events that it has a handler for; `None` if it takes all.
+    pub handled: Option<EventFilters>,
+    /// The events that it acknowledges without a handler, on purpose.
+    pub ignored: EventFilters,
     /// As in [`NodeWorkersInfo`](tidings_api::NodeWorkersInfo).
     pub blocked_by: Option<BlockedHandlerInfo>,
     pub undecodable: Vec<UndecodableInfo>,

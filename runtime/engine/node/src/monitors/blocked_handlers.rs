@@ -94,8 +94,9 @@ impl BlockedHandlerMonitor {
             self.reported.insert(id, since);
             let Some((running, policy)) = running.zip(self.policies.get(&group)) else { continue };
             let (topic, event) = (running.delivery.topic, &running.delivery.event);
-            let overdue =
-                now.saturating_sub(running.since).saturating_sub(policy(event.kind()).timeout);
+            let overdue = now
+                .saturating_sub(running.since)
+                .saturating_sub(policy(&shared.topic_text(topic), event.kind()).timeout);
             let position = running.delivery.position();
             let workers = groups.entry(group).or_insert_with(|| BlockedWorkers {
                 longest: BlockedHandlerInfo {

@@ -1,9 +1,11 @@
 //! The tasks that keep an instance in touch with the leader.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ractor::ActorStatus;
 use tidings_types::backoff::Backoff;
+use tidings_types::id::TopicId;
 use tidings_types::name::GroupName;
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
@@ -68,12 +70,17 @@ pub(crate) async fn await_catch_up(instance: NodeHandle, group: GroupName) {
     let (question, mut ends) = (Question::Positions(group.clone()), None);
     let mut backoff = Backoff::new(RETRY_INTERVAL, STARTING_INTERVAL);
     while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
-        if let Ok(positions) = instance.ask::<Vec<(Offset, Offset)>>(&question).await
-            // The group may have been deleted, or its permission withdrawn.
-            && !positions.is_empty()
+        if let Ok(Some(positions)) =
+            instance.ask::<Option<Vec<(TopicId, Offset, Offset)>>>(&question).await
         {
-            let ends = ends.get_or_insert_with(|| positions.clone());
-            if positions.iter().zip(ends).all(|((floor, _), (_, end))| floor >= end) {
+            // The topics of a pattern come and go.
+            let ends = ends.get_or_insert_with(|| {
+                positions.iter().map(|&(topic, _, end)| (topic, end)).collect::<BTreeMap<_, _>>()
+            });
+            if positions
+                .iter()
+                .all(|(topic, floor, _)| ends.get(topic).is_none_or(|end| end <= floor))
+            {
                 return instance
                     .shared
                     .registry

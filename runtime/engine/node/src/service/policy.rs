@@ -49,5 +49,5 @@ pub enum OnMaxAttempts {
     PauseKey,
 }
 
-/// Returns the policy for an event type.
-pub type PolicyLookup = Arc<dyn Fn(&str) -> HandlerPolicy + Send + Sync>;
+/// Returns the policy for an event, given its topic and its type.
+pub type PolicyLookup = Arc<dyn Fn(&str, &str) -> HandlerPolicy + Send + Sync>;

@@ -79,7 +79,7 @@ pub struct ServiceEnv {
 pub struct ServiceSpec {
     /// Name of the group, which identifies its subscriptions.
     pub group: GroupName,
-    /// Subscribed topics.
+    /// The topics that it subscribes to by name. Its patterns are in the declaration.
     pub topics: Vec<TopicName>,
     /// Its event types, batch settings and limits, as the leader gets them.
     pub declaration: Declaration,
@@ -122,17 +122,23 @@ impl ServiceSpec {
             strategy: Strategy::OneForOne,
             escalate_after: None,
             new_handler: Arc::new(|_| unreachable!("a service without workers has no handler")),
-            policy: Arc::new(|_| HandlerPolicy::default()),
+            policy: Arc::new(|_, _| HandlerPolicy::default()),
             bridge: None,
             pausing_topics: Vec::new(),
             source: None,
         }
     }
 
+    /// Whether it subscribes to topics, by name or through a pattern.
+    pub fn is_subscriber(&self) -> bool {
+        !self.topics.is_empty()
+            || self.declaration.handled.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
     /// Whether it subscribes to topics, or is a bridge, which operators can pause like every group.
     /// Otherwise it only runs tasks.
     pub(crate) fn has_group(&self) -> bool {
-        !self.topics.is_empty() || self.bridge.is_some()
+        self.is_subscriber() || self.bridge.is_some()
     }
 
     /// The group of this process.

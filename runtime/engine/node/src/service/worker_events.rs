@@ -20,7 +20,7 @@ use crate::handle::publish::RawPublisher;
 use crate::messages::report_sender::ReportSender;
 use crate::messages::worker_inbox::WorkerInbox;
 use crate::service::event_source::EventSource;
-use crate::service::policy::{OnMaxAttempts, PolicyLookup};
+use crate::service::policy::{HandlerPolicy, OnMaxAttempts, PolicyLookup};
 use crate::shared::decode_failures::DecodeFailures;
 use crate::shared::member_lease::MemberLease;
 use crate::shared::running_file::{self, RunningSlot};
@@ -53,6 +53,11 @@ pub(crate) struct WorkerParts {
 }
 
 impl WorkerParts {
+    pub(crate) fn policy_of(&self, delivery: &Delivery) -> HandlerPolicy {
+        let topic = self.publisher.topic_name(delivery.topic);
+        (self.policy)(topic.as_ref().map_or("", TopicName::shown), delivery.event.kind())
+    }
+
     /// Sends the last report of the batch if the batch has ended. Returns whether it has.
     fn report(&self, batches: &mut WorkerBatches, now: Duration) -> bool {
         batches.take_report(now).into_iter().for_each(|it| self.reports.send(self.worker, it));
@@ -89,7 +94,7 @@ impl WorkerParts {
             );
             return DeliveryResult::Reacted(Vec::new());
         }
-        let policy = (self.policy)(delivery.event.kind());
+        let policy = self.policy_of(delivery);
         let mut rng = self.rng.lock().expect("nobody panics while holding the lock");
         let n_counted = delivery.attempt.saturating_sub(delivery.n_uncounted);
         match decide(&policy.retry, n_counted, &mut *rng) {
@@ -107,7 +112,7 @@ impl WorkerParts {
         (reason, class): (DeadReason, FailureClass),
         message: String,
     ) -> DeliveryResult {
-        match (self.policy)(delivery.event.kind()).on_max_attempts {
+        match self.policy_of(delivery).on_max_attempts {
             OnMaxAttempts::DeadLetter => self.give_up(delivery, (reason, class), message),
             // Only an operator can retry it.
             OnMaxAttempts::PauseKey => {
@@ -124,7 +129,7 @@ impl WorkerParts {
         message: String,
     ) -> DeliveryResult {
         let source_reacts = self.source.as_ref().is_some_and(|source| source.reacts_to(delivery));
-        if source_reacts || (self.policy)(delivery.event.kind()).reacts {
+        if source_reacts || self.policy_of(delivery).reacts {
             DeliveryResult::GiveUp { reason, class, message }
         } else {
             DeliveryResult::DeadLetter { reason, message }
@@ -250,7 +255,7 @@ impl WorkerEvents {
     /// reacts to it, and only if it could be decoded.
     fn is_taken(&self, next: &Delivery) -> bool {
         next.given_up.as_ref().is_none_or(|error| {
-            error.reason != DeadReason::Undecodable && (self.parts.policy)(next.event.kind()).reacts
+            error.reason != DeadReason::Undecodable && self.parts.policy_of(next).reacts
         })
     }
 
@@ -298,7 +303,7 @@ impl WorkerEvents {
         message: String,
     ) -> DeliveryResult {
         let class = FailureClass::RetryIn;
-        if (self.parts.policy)(delivery.event.kind()).wait_limit <= delivery.failing_for {
+        if self.parts.policy_of(delivery).wait_limit <= delivery.failing_for {
             return self.parts.stop_retrying(delivery, (DeadReason::WaitedTooLong, class), message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_schema::{CompiledSchemas, TopicRules, UnhandledType};
+use tidings_types::effect::GroupSnapshot;
 use tidings_types::id::TopicId;
 use tidings_types::schema::SchemaOwner;
 
@@ -64,9 +65,12 @@ impl SchemaTable {
         inner.rules.clear();
     }
 
-    /// A group handles these types, so they are no mistakes.
-    pub(crate) fn note_handled(&self, types: &BTreeSet<String>) {
-        self.lock().mistakes.retain(|(_, mistake), _| !types.contains(&mistake.event_type));
+    /// The types that a group handles are no mistakes.
+    pub(crate) fn note_handled(&self, group: &GroupSnapshot) {
+        self.lock().mistakes.retain(|(topic, mistake), _| {
+            let name = group.topic_names.get(topic);
+            name.is_none_or(|it| !group.filters.matches(it.shown(), &mistake.event_type))
+        });
     }
 
     pub(crate) fn note_mistake(&self, topic: TopicId, mistake: UnhandledType, now: Duration) {

@@ -1,11 +1,12 @@
 //! State of the services in this process, written by their supervisors and shown by the API.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_core::supervision::{Health, Restart, Strategy};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::name::GroupName;
@@ -95,10 +96,10 @@ pub(crate) struct ServiceStatus {
     pub(crate) n_workers: u32,
     pub(crate) n_restarts: u64,
     pub(crate) strategy: Strategy,
-    /// The event types that it has a handler for; `None` if it takes all.
-    pub(crate) kinds: Option<Vec<String>>,
-    /// The event types that it acknowledges without a handler, on purpose.
-    pub(crate) ignored: BTreeSet<String>,
+    /// The events that it has a handler for; `None` if it takes all.
+    pub(crate) handled: Option<EventFilters>,
+    /// The events that it acknowledges without a handler, on purpose.
+    pub(crate) ignored: EventFilters,
     pub(crate) decode_failures: Arc<DecodeFailures>,
     /// The children, in start order.
     pub(crate) children: Vec<ChildStatus>,
@@ -118,8 +119,8 @@ impl ServiceStatus {
             n_workers,
             n_restarts: 0,
             strategy,
-            kinds: None,
-            ignored: BTreeSet::new(),
+            handled: None,
+            ignored: EventFilters::default(),
             decode_failures: Arc::default(),
             children: Vec::new(),
         }

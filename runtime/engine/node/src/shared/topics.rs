@@ -34,8 +34,8 @@ pub(crate) struct TopicTable {
 struct Inner {
     ids: BTreeMap<TopicName, TopicId>,
     names: BTreeMap<TopicId, TopicName>,
-    /// The topics that this instance may only read. Publishers do not find them, so they ask the leader and
-    /// get its refusal.
+    /// The topics of delivered events, and the topics that this instance may only read. Publishers do not find them
+    /// here, so they ask the leader.
     read_only: BTreeMap<TopicId, TopicName>,
 }
 
@@ -52,8 +52,9 @@ impl TopicTable {
         self.read(|inner| inner.names.get(&id).or_else(|| inner.read_only.get(&id)).cloned())
     }
 
+    /// The topics that publishers find.
     pub(crate) fn names(&self) -> Vec<TopicName> {
-        self.read(|inner| inner.names.values().chain(inner.read_only.values()).cloned().collect())
+        self.read(|inner| inner.names.values().cloned().collect())
     }
 
     /// Takes the leader's answer to an instance that has asked for these topics.
@@ -78,13 +79,16 @@ impl TopicTable {
         inner.ids.insert(name, id);
     }
 
+    pub(crate) fn insert_read_only(&self, name: TopicName, id: TopicId) {
+        self.inner.write().unwrap_or_else(PoisonError::into_inner).read_only.insert(id, name);
+    }
+
+    /// The topics of delivered events stay, because they can be newer than this replica.
     pub(crate) fn replace(&self, topics: impl Iterator<Item = (TopicName, TopicId)>) {
-        let mut inner = Inner::default();
-        for (name, id) in topics {
-            inner.names.insert(id, name.clone());
-            inner.ids.insert(name, id);
-        }
-        *self.inner.write().unwrap_or_else(PoisonError::into_inner) = inner;
+        let ids: BTreeMap<_, _> = topics.collect();
+        let names = ids.iter().map(|(name, &id)| (id, name.clone())).collect();
+        let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
+        (inner.ids, inner.names) = (ids, names);
     }
 
     pub(crate) fn remove(&self, id: TopicId) {
@@ -92,6 +96,7 @@ impl TopicTable {
         if let Some(name) = inner.names.remove(&id) {
             inner.ids.remove(&name);
         }
+        inner.read_only.remove(&id);
         drop(inner);
         self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }

@@ -5,6 +5,8 @@ use tidings_api::{
     WaitReason, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
+use tidings_types::filter::ANY_TYPE;
+use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 
 use crate::problems::text::{count, quoted};
 
@@ -49,6 +51,7 @@ impl GroupProblems<'_> {
         }
         problems.extend(self.undecodable());
         problems.extend(self.reading_limit());
+        problems.extend(self.unread_topics());
         problems.extend(self.group.workers_by_node.iter().filter_map(|it| self.on_node(it)));
         problems
     }
@@ -260,18 +263,51 @@ impl GroupProblems<'_> {
         let counts = self.backlog.waiting_for(WaitReason::NoHandler);
         counts.filter(move |_| state == "running").map(move |waiting| {
             let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
+            let topic = waiting.waits_for.topic.as_deref().unwrap_or("*");
             let detail = format!(
-                "A version of the service has handled this type, so {} in {}. Deploy a version \
-                 that handles it, or one that drops it with `plan.ignore`. If the type is gone for \
-                 good, forget it: its events are then acknowledged unhandled, or become dead letters \
-                 if the service handles another version of the type.",
+                "A version of the service has handled such events, so {} in {}. Nothing is lost, and all other \
+                 keys go on. Deploy a version that handles them, or one that drops them with `ignore`. If the \
+                 handler is gone for good, forget it: its events then stay unhandled, or become dead letters \
+                 if the service handles their type in another version or topic.",
                 count(waiting.events, "event waits", "events wait"),
                 count(waiting.keys, "key", "keys"),
             );
-            let title = format!("No running node of {service} handles {kind}");
-            let command = format!("tidings group forget {name} --type {} --dry-run", shell_quote(&kind));
+            let shown = if kind == ANY_TYPE { "every type" } else { &kind };
+            let title = format!("No running node of {service} handles {shown} in {topic}");
+            let (kind, topic) = (shell_quote(&kind), shell_quote(topic));
+            let command = format!("tidings group forget {name} --type {kind} --topic {topic} --dry-run");
             ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
         })
+    }
+
+    /// The patterns of the group match topics that it does not read.
+    fn unread_topics(&self) -> Option<ProblemInfo> {
+        let GroupInfo { name, patterns, pattern_scope, members, .. } = self.group;
+        let scope = pattern_scope.as_ref()?;
+        let credentials = scope.credentials.join(", ");
+        let cause = if 0 < scope.topics_without_room {
+            format!(
+                "It has no room for {}: a group reads {GROUP_SUBSCRIPTIONS_MAX} topics at most, and a credential has a \
+                 share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
+                count(scope.topics_without_room, "topic", "topics")
+            )
+        } else if 0 < scope.topics_disputed {
+            format!(
+                "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the group \
+                 from a credential that no longer runs it.",
+                count(scope.topics_disputed, "topic", "topics")
+            )
+        } else if scope.allowed.is_empty() && !scope.credentials.is_empty() && !members.is_empty() {
+            format!(
+                "Its credentials ({credentials}) allow none of them; see `tidings credential allow --help`."
+            )
+        } else {
+            return None;
+        };
+        let title = format!("{name} does not read all topics of {}", patterns.join(", "));
+        let detail =
+            format!("{cause} The group then gets the events that these topics still retain.");
+        Some(self.problem(3, "topics_unread", title, detail))
     }
 
     fn dead_letters_full(&self) -> Option<ProblemInfo> {

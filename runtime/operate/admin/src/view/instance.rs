@@ -14,6 +14,7 @@ use tidings_node::handle::reports::ServiceSummary;
 use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
+use tidings_types::filter::EventFilters;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{GROUP_TYPES_MAX, ID_BYTES_MAX, PERMISSIONS_MAX};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
@@ -155,8 +156,7 @@ fn publishers(
 fn checked_service(service: &ServiceSummary) -> ServiceSummary {
     let states = ["running", "blocked", "restarting", "draining", "stopped"];
     let state = states.into_iter().find(|state| *state == service.state).unwrap_or("starting");
-    let kinds =
-        |kinds: &Vec<String>| kinds.iter().take(GROUP_TYPES_MAX).map(|it| name(it)).collect();
+    let filters = |filters: &EventFilters| filters.iter().take(GROUP_TYPES_MAX).cloned().collect();
     // Problems put this event into a command that operators copy.
     let is_event = |handler: &&BlockedHandlerInfo| {
         handler.event.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-@:".contains(&byte))
@@ -179,8 +179,8 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
         workers: service.workers.min(COUNT_MAX),
         running: service.running.min(COUNT_MAX),
         restarts: service.restarts.min(COUNT_MAX.into()),
-        kinds: service.kinds.as_ref().map(kinds),
-        ignored: service.ignored.iter().take(GROUP_TYPES_MAX).map(|it| name(it)).collect(),
+        handled: service.handled.as_ref().map(filters),
+        ignored: filters(&service.ignored),
         blocked_by: service.blocked_by.as_ref().filter(is_event).map(blocked),
         undecodable: service.undecodable.iter().take(GROUP_TYPES_MAX).map(undecodable).collect(),
     }

@@ -10,6 +10,7 @@ use tidings_api::{
     RemoveGroupQuery, RetryInfo, RetryRequest, RetryingList, SeekInfo, SeekPosition, SeekRequest,
     SubscriptionInfo,
 };
+use tidings_types::credential::TopicPattern;
 use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{event_positions, wrong_shape};
@@ -49,8 +50,12 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveGroup>) -> ApiResult<Group
 }
 
 pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
-    let (group, topic) = (group(call.path.group)?, topic(call.path.topic)?);
-    ok(&api.admin().unsubscribe(&group, &topic, call.query.dry_run).await?)
+    let (group, dry_run) = (group(call.path.group)?, call.query.dry_run);
+    let pattern = call.path.topic.parse::<TopicPattern>().ok().filter(|it| it.prefix().is_some());
+    ok(&match pattern {
+        Some(pattern) => api.admin().unsubscribe_pattern(&group, &pattern, dry_run).await?,
+        None => api.admin().unsubscribe(&group, &topic(call.path.topic)?, dry_run).await?,
+    })
 }
 
 pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
@@ -67,8 +72,9 @@ pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<Group
 
 pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<ForgetInfo> {
     let name = group(call.path.group)?;
-    let ForgetRequest { kind, dry_run } = api.read_json(call.request).await?;
-    ok(&api.admin().forget_type(&name, &kind, dry_run).await?)
+    let ForgetRequest { topic, kind, dry_run } = api.read_json(call.request).await?;
+    let topic: Option<TopicPattern> = field(error_codes::WRONG_SHAPE, "topic", topic)?;
+    ok(&api.admin().forget_type(&name, (topic.as_ref(), &kind), dry_run).await?)
 }
 
 pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {

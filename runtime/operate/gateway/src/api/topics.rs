@@ -10,6 +10,7 @@ use tidings_types::name::TopicName;
 use tidings_types::retention::{FOREVER, TopicRetention};
 
 use crate::api::{Api, ApiResult, Call, json, ok};
+use crate::caller::Action;
 use crate::error_codes;
 use crate::params::{field, topic};
 use crate::problem::Problem;
@@ -23,11 +24,17 @@ pub(crate) async fn show(api: Api, call: Call<ShowTopic>) -> ApiResult<TopicInfo
 }
 
 pub(crate) async fn create(api: Api, call: Call<CreateTopic>) -> ApiResult<TopicInfo> {
+    let caller = call.request.caller();
     let NewTopic { name } = api.read_json(call.request).await?;
     let name: TopicName = field(error_codes::WRONG_SHAPE, "topic", name)?;
-    let is_new = api.admin().create_topic(name.clone()).await?;
+    caller.check(api.handle(), Action::Publish(name.clone())).await?;
+    let is_new = api.admin().create_topic(name.clone(), caller.credential()).await?;
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    json(status, &api.admin().topic(&name).await?)
+    let mut info = api.admin().topic(&name).await?;
+    if caller.credential().is_some() {
+        (info.groups, info.publishers, info.broker) = Default::default();
+    }
+    json(status, &info)
 }
 
 /// Shorter ages and smaller sizes are rather mistakes of the unit.

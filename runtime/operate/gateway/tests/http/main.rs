@@ -303,7 +303,7 @@ fn obedient(released: watch::Receiver<bool>) -> ServiceSpec {
         schemas: Vec::new(),
         pausing_topics: Vec::new(),
         source: None,
-        policy: Arc::new(move |_| HandlerPolicy {
+        policy: Arc::new(move |_, _| HandlerPolicy {
             retry,
             timeout: Duration::from_secs(30),
             wait_limit: Duration::MAX,

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::dead_letter::DeadLetterCount;
 use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX,
-    ID_BYTES_MAX,
+    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUPS_MAX, ID_BYTES_MAX,
 };
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
@@ -19,11 +19,11 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, apply_reaction, dead_letters, keyed_state, losses, purge, scheduled,
+    apply_dead_letter, apply_reaction, dead_letters, keyed_state, losses, patterns, purge,
+    scheduled,
 };
 use crate::group::{Group, group_mut};
 use crate::state::StateMachine;
-use crate::subscription::Subscription;
 use crate::totals::StateTotals;
 
 /// Applies a command section that starts at `at` in the data of an entry with the wall time `stored_ms`. A refused
@@ -36,7 +36,22 @@ pub(super) fn apply(
 ) -> Result<CommandReply, Refused> {
     let command = Command::parse(body).map_err(|_| Refused::Malformed)?;
     let losses = losses::of_command(state, &command);
+    let (last_topic, n_groups) = (state.topics.last_id(), state.groups.len());
+    let changes_scope_or_room = matches!(
+        command,
+        Command::ChangeCredential { .. }
+            | Command::ForgetType { .. }
+            | Command::Unsubscribe { .. }
+            | Command::RemoveTopic { .. }
+            | Command::ResetState { .. }
+    );
+    let command = patterns::expand(state, command, None)?;
     let reply = execute(state, command, (at, body), effects)?;
+    if changes_scope_or_room || state.groups.len() < n_groups {
+        patterns::follow(state, last_topic, |_| true, effects);
+    } else if last_topic < state.topics.last_id() || matches!(reply, CommandReply::Group(_)) {
+        patterns::follow(state, last_topic, |group| reply == CommandReply::Group(group), effects);
+    }
     losses.into_iter().for_each(|loss| state.losses.add(loss, state.ts_ms, stored_ms));
     Ok(reply)
 }
@@ -51,11 +66,10 @@ fn execute(
     match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
         Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, name, (topics, start), types, effects).map(CommandReply::Group)
+            create_group(state, (name, None), (topics, start), &types, effects)
+                .map(CommandReply::Group)
         }
-        Command::ForgetType { group, event_type, .. } => {
-            forget_type(state, group, event_type, effects)
-        }
+        Command::ForgetType { group, filters, .. } => forget_type(state, group, &filters, effects),
         Command::JoinGroup { group, node, incarnation } => {
             join(state, group, (node, incarnation, 0), effects).map(|()| CommandReply::Done)
         }
@@ -185,6 +199,7 @@ fn apply_on_behalf_of(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let command = Command::parse(command).map_err(|_| Refused::Malformed)?;
+    let command = patterns::expand(state, command, Some(credential))?;
     state.check_shares(credential, &command).inspect_err(|refused| {
         if let &Refused::ShareExceeded(exceeded) = refused {
             effects.push(Effect::ShareExceeded(credential.clone(), exceeded));
@@ -194,7 +209,8 @@ fn apply_on_behalf_of(
     let reply = match command {
         Command::CreateTopic { name } => create_topic(state, name, effects),
         Command::CreateGroup { name, topics, start, types } => {
-            create_group(state, name, (topics, start), types, effects).map(CommandReply::Group)
+            create_group(state, (name, Some(credential)), (topics, start), &types, effects)
+                .map(CommandReply::Group)
         }
         Command::RegisterSchema { topic, schema } => {
             let schema = RegisteredSchema { credential: Some(credential.clone()), ..schema };
@@ -241,9 +257,9 @@ fn create_topic(
 /// Creates the group and its topics, or adds topics and changes the event types. Repeating it changes nothing.
 fn create_group(
     state: &mut StateMachine,
-    name: GroupName,
+    (name, credential): (GroupName, Option<&CredentialName>),
     (topics, start): (Vec<TopicName>, GroupStart),
-    types: DeclaredTypes,
+    types: &DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
     topics.iter().filter(|it| !name.is_timer_topic(it)).try_for_each(Forbidden::check_public)?;
@@ -262,7 +278,7 @@ fn create_group(
         check_history(state, known, &topics)?;
     }
     check_owner(state, &name)?;
-    let types = types_after(state, known, types)?;
+    let filters = filters_after(state, known, types)?;
     let group = known.unwrap_or_else(|| {
         let group = GroupId::new(state.last_group.get() + 1);
         state.last_group = group;
@@ -273,9 +289,24 @@ fn create_group(
         state.groups.insert(group, Arc::new(created));
         group
     });
+    patterns::note_credential(state, group, credential);
     let found = group_mut(&mut state.groups, group).expect("known or just made");
-    let mut has_changed = known.is_none() || *found.types != types;
-    found.types = Arc::new(types);
+    if start == GroupStart::Now && !filters.patterns().is_subset(&found.filters.patterns()) {
+        found.last_old_topic = state.topics.last_id();
+    }
+    let has_changed = known.is_none() || *found.filters != filters;
+    found.filters = Arc::new(filters);
+    subscribe(state, (group, has_changed), (topics, start), effects)?;
+    Ok(group)
+}
+
+/// Creates the missing topics of a group, subscribes to them, and announces all changes of the group.
+fn subscribe(
+    state: &mut StateMachine,
+    (group, mut has_changed): (GroupId, bool),
+    (topics, start): (Vec<TopicName>, GroupStart),
+    effects: &mut Vec<Effect>,
+) -> Result<(), Refused> {
     let (mut is_replayed, mut missed) = (false, Vec::new());
     for name in topics {
         let topic = state.topics.id(&name).unwrap_or_else(|| {
@@ -288,22 +319,21 @@ fn create_group(
             GroupStart::Now => topic.end,
         });
         let found = group_mut(&mut state.groups, group).expect("known or just made");
+        let was_left = found.left_topics.contains_key(&topic);
         let is_new = !found.subscriptions.contains_key(&topic);
-        let left_at = found.left_topics.remove(&topic).unwrap_or(Offset::ZERO);
-        if start != GroupStart::Now && left_at < floor && (is_new || start == GroupStart::Replay) {
-            missed.push(Effect::Missed { group, topic, n_events: floor.since(left_at) });
+        let n_skipped = if is_new { found.subscribe(topic, floor) } else { 0 };
+        has_changed |= is_new;
+        let n_events = if start == GroupStart::Replay { floor.get() } else { n_skipped };
+        if start != GroupStart::Now && 0 < n_events {
+            missed.push(Effect::Missed { group, topic, n_events });
         }
-        if start == GroupStart::Replay && !is_new {
+        if start == GroupStart::Replay && (was_left || !is_new) {
             found.seek((topic, floor), &state.topics, &mut state.quota)?;
             // The proposer has not counted the dead letters, so only all of them can be deleted.
             let rows = (group, &mut found.dead_letters);
             effects.extend(dead_letters::forget_topic(rows, topic, state.applied));
             is_replayed = true;
         }
-        found.subscriptions.entry(topic).or_insert_with(|| {
-            has_changed = true;
-            Subscription::new(floor.max(left_at))
-        });
     }
     if is_replayed {
         let found = state.groups.get(&group).expect("known or just made");
@@ -313,7 +343,7 @@ fn create_group(
         effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
     }
     effects.append(&mut missed);
-    Ok(group)
+    Ok(())
 }
 
 /// Nothing would delete the group of a closed instance.
@@ -347,11 +377,7 @@ fn check_group(
     let is_added = |name: &&&TopicName| !state.topics.id(name).is_some_and(is_read);
     let n_added = topics.iter().filter(is_added).count();
     let n_subscriptions = subscriptions.map_or(0, |found| found.len());
-    let n_everywhere: usize = state
-        .groups
-        .values()
-        .map(|group| group.subscriptions.len() + group.left_topics.len())
-        .sum();
+    let n_everywhere: usize = state.groups.values().map(|group| group.n_positions()).sum();
     if GROUP_SUBSCRIPTIONS_MAX < n_subscriptions + n_added
         || ALL_SUBSCRIPTIONS_MAX < n_everywhere + n_added
     {
@@ -376,44 +402,44 @@ fn check_history(
     Ok(())
 }
 
-/// The event types that a group remembers after a declaration, if no limit forbids them.
-fn types_after(
+/// The filters that a group remembers after a declaration, if no limit forbids them.
+fn filters_after(
     state: &StateMachine,
     known: Option<GroupId>,
-    declared: DeclaredTypes,
-) -> Result<BTreeSet<String>, Refused> {
+    declared: &DeclaredTypes,
+) -> Result<EventFilters, Refused> {
     let known = known.and_then(|group| state.groups.get(&group));
-    let before = known.map(|group| &*group.types);
-    let types: BTreeSet<String> = match declared {
-        DeclaredTypes::Add(added) => before.into_iter().flatten().cloned().chain(added).collect(),
-        DeclaredTypes::Replace(types) => {
-            // After a rollback, fired timers wait for their handler instead of being skipped.
-            let has_timers = known.and_then(|group| group.state).is_some_and(|it| 0 < it.n_timers);
-            let kept = before.and_then(|types| types.get(TIMER_TYPE)).filter(|_| has_timers);
-            types.into_iter().chain(kept.cloned()).collect()
-        }
+    let before = known.map(|group| Arc::clone(&group.filters)).unwrap_or_default();
+    let has_timers = known.and_then(|group| group.state).is_some_and(|it| 0 < it.n_timers);
+    let kept: &[_] = match declared {
+        DeclaredTypes::Add(_) => &before,
+        // After a rollback, fired timers wait for their handler instead of being skipped.
+        DeclaredTypes::Replace(_) if has_timers => before.with_type(Some(TIMER_TYPE)),
+        DeclaredTypes::Replace(_) => &[],
     };
-    if types.iter().any(|event_type| ID_BYTES_MAX < event_type.len()) {
+    let filters: EventFilters = declared.filters().iter().chain(kept).cloned().collect();
+    if filters.iter().any(|filter| ID_BYTES_MAX < filter.kind().len()) {
         return Err(Refused::Malformed);
     }
-    let n_everywhere: usize = state.groups.values().map(|group| group.types.len()).sum();
-    let n_elsewhere = n_everywhere - before.map_or(0, BTreeSet::len);
-    if GROUP_TYPES_MAX < types.len() || ALL_TYPES_MAX < n_elsewhere + types.len() {
+    let n_everywhere: usize = state.groups.values().map(|group| group.filters.len()).sum();
+    if !filters.is_within_limits() || ALL_TYPES_MAX < n_everywhere - before.len() + filters.len() {
         return Err(Refused::TooManyTypes);
     }
-    Ok(types)
+    Ok(filters)
 }
 
 fn forget_type(
     state: &mut StateMachine,
     group: GroupId,
-    event_type: String,
+    forgotten: &EventFilters,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let found = group_mut(&mut state.groups, group)?;
-    if !Arc::make_mut(&mut found.types).remove(&event_type) {
-        return Err(Refused::NoSuchType { event_type });
+    let kept = found.filters.select(|it| forgotten.position(it).is_none());
+    if kept.len() == found.filters.len() {
+        return Err(Refused::NoSuchType);
     }
+    found.filters = Arc::new(kept);
     effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }

@@ -25,7 +25,12 @@ pub(super) fn redrive(
     mut rows: Vec<DeadLetterRow>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let dead_letters = &mut group_mut(&mut state.groups, group)?.dead_letters;
+    let found = group_mut(&mut state.groups, group)?;
+    let left = rows.iter().find(|row| found.left_topics.contains_key(&row.topic));
+    if let Some(topic) = left.and_then(|row| state.topics.get(row.topic)) {
+        return Err(Refused::TopicLeft { topic: topic.name.clone() });
+    }
+    let dead_letters = &mut found.dead_letters;
     dead_letters.check_read(read_at)?;
     check_rows(dead_letters, rows.iter().map(|row| (row.topic, row.offset)))?;
     rows.truncate(dead_letters.redrive_room(&state.quota).n_fitting(&rows));

@@ -97,7 +97,10 @@ fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool 
         .groups
         .get(&group)
         .filter(|it| !records.is_reply() && it.subscriptions.contains_key(&records.topic));
-    reader.is_some_and(|it| records.events().flatten().any(|event| it.types.contains(event.kind())))
+    reader.is_some_and(|it| {
+        let topic = state.topic_name(records.topic).map_or("", |name| name.shown());
+        records.events().flatten().any(|event| it.filters.matches(topic, event.kind()))
+    })
 }
 
 /// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
@@ -176,7 +179,9 @@ pub(super) fn reset_state(
     if found.handles_own_events {
         return Err(Refused::AppliesTwice);
     }
-    found.left_topics.clear();
+    for topic in std::mem::take(&mut found.left_topics).into_keys() {
+        effects.extend(forget_topic((group, &mut found.dead_letters), topic, *applied));
+    }
     for topic in found.subscriptions.keys().copied().collect::<Vec<_>>() {
         let retained = topics.get(topic).expect("a topic that is read cannot be removed");
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);

@@ -3,6 +3,7 @@
 //! A command that names single events, such as a discard of dead letters, loses nothing that its caller has not
 //! chosen. Nor does the end of an instance: its broadcast groups have served only that process.
 
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::name::TopicSource;
@@ -28,9 +29,9 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
         Command::RemoveGroup { group } => {
             found(group).map(|it| of_group(state, it)).unwrap_or_default()
         }
-        Command::ForgetType { group, ref event_type, n_unsettled } => vec![Loss {
+        Command::ForgetType { group, ref filters, n_unsettled } => vec![Loss {
             group: found(group).map(|it| it.name.clone()),
-            source: event_type.clone(),
+            source: source_of(filters),
             cause: LossCause::TypeForgotten,
             n_events: n_unsettled,
         }],
@@ -39,6 +40,13 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
     };
     losses.retain(|loss| 0 < loss.n_events);
     losses
+}
+
+/// The type that forgotten filters have in common, or else their topic.
+fn source_of(filters: &EventFilters) -> String {
+    let Some(first) = filters.first() else { return String::new() };
+    let is_one_type = filters.iter().all(|it| it.event_type == first.event_type);
+    first.event_type.clone().filter(|_| is_one_type).unwrap_or_else(|| first.topic.to_string())
 }
 
 fn of_trim(state: &StateMachine, retention: &Retention) -> Vec<Loss> {
@@ -61,7 +69,7 @@ fn of_group(state: &StateMachine, group: &Group) -> Vec<Loss> {
         loss.n_events += group.dead_letters.n_redriven_from(topic, Offset::ZERO) as u64;
         Some(loss)
     };
-    group.subscriptions.keys().filter_map(of_topic).collect()
+    group.subscriptions.keys().chain(group.left_topics.keys()).filter_map(of_topic).collect()
 }
 
 /// The unsettled events of a group below `end`. `None` for a copy, because the broker still has its events.

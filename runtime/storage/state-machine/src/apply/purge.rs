@@ -93,6 +93,9 @@ pub(super) fn unsubscribe(
     (group, topic): (GroupId, TopicId),
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
+    if let Some(pattern) = state.pattern_for(group, topic) {
+        return Err(Refused::MatchesPattern { pattern });
+    }
     let found = group_mut(&mut state.groups, group)?;
     if !found.members.is_empty() {
         return Err(Refused::GroupInUse { group });
@@ -100,17 +103,16 @@ pub(super) fn unsubscribe(
     if found.timer_topic(&state.topics) == Some(topic) {
         return Err(Refused::Stateful);
     }
-    let n_redriven = found.dead_letters.n_redriven_from(topic, Offset::ZERO);
-    if 0 < found.dead_letters.stored_of(topic).n_rows || 0 < n_redriven {
+    if found.has_dead_letters_of(topic) {
         return Err(Refused::HasDeadLetters);
     }
-    // The seek releases the quota of the subscription's failures.
-    let end = state.topics.end(topic);
-    found.seek((topic, end), &state.topics, &mut state.quota)?;
-    found.subscriptions.remove(&topic);
-    if found.state.is_some() {
-        found.left_topics.insert(topic, end);
+    found.seek((topic, state.topics.end(topic)), &state.topics, &mut state.quota)?;
+    found.leave_topic(topic, &mut state.quota);
+    if found.state.is_none() {
+        found.left_topics.remove(&topic);
     }
+    let name = state.topics.get(topic).map(|it| it.name.as_str());
+    found.filters = Arc::new(found.filters.select(|it| Some(it.topic.as_str()) != name));
     effects.push(Effect::SeekApplied(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }
@@ -120,12 +122,16 @@ pub(super) fn remove_topic(
     topic: TopicId,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let reads = |(_, group): &(&GroupId, &Arc<Group>)| group.subscriptions.contains_key(&topic);
-    if let Some((&group, _)) = state.groups.iter().find(reads) {
+    if let Some(group) = state.group_that_needs(topic) {
         return Err(Refused::TopicInUse { topic, group });
     }
     if !state.topics.remove(topic) {
         return Err(Refused::NoSuchTopic { topic });
+    }
+    for (&id, group) in state.groups.iter_mut().filter(|(_, it)| it.matched_topics.contains(&topic))
+    {
+        Arc::make_mut(group).leave_topic(topic, &mut state.quota);
+        effects.push(Effect::GroupChanged(group.snapshot(id, &state.topics)));
     }
     for group in state.groups.values_mut().filter(|it| it.left_topics.contains_key(&topic)) {
         Arc::make_mut(group).left_topics.remove(&topic);

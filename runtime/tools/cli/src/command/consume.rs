@@ -52,10 +52,10 @@ const HEARTBEATS_PER_LEASE: u32 = 3;
 pub(crate) struct Args {
     /// Name of the consumer group; it is created if it does not exist
     group: String,
-    /// Topic that the group reads; can be repeated
+    /// Topic that the group reads, or a pattern such as 'orders.*' that also takes later topics; can be repeated
     #[arg(long = "topic", required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Event type that the command gets; can be repeated [default: all types]
+    /// Event type that the command gets; can be repeated. Without it, the command gets every type
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
     /// Time after which the event of a consumer that has crashed is retried

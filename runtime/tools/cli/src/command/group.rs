@@ -13,6 +13,7 @@ use tidings_client::NodeClient;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, removed, table};
+use tidings_types::credential::TopicPattern;
 
 use crate::command::{group_forget, group_seek, group_set, group_text};
 
@@ -41,11 +42,11 @@ pub(crate) enum Command {
     Seek(group_seek::Args),
     /// Forget an event type that no running node handles; its events are acknowledged unhandled
     Forget(group_forget::Args),
-    /// Stop reading a topic, for example after a rollback; the group must have no members
+    /// Stop reading a topic or a pattern, for example after a rollback
     Unsubscribe {
         /// Name of the group
         group: String,
-        /// Name of the topic
+        /// A topic of a group without members, or a pattern such as 'orders.*' that no member has any more
         #[arg(long)]
         topic: String,
         /// Only show how many events would never be delivered
@@ -253,8 +254,11 @@ fn show(group: &GroupInfo) -> String {
 }
 
 fn cells(group: &GroupInfo) -> Vec<String> {
-    let topics: Vec<_> =
-        group.subscriptions.iter().map(|subscription| subscription.topic.as_str()).collect();
+    // A pattern stands for its topics, of which there can be a thousand.
+    let patterns: Vec<TopicPattern> = group.patterns.iter().flat_map(|it| it.parse()).collect();
+    let names = group.subscriptions.iter().map(|subscription| subscription.topic.as_str());
+    let names = names.filter(|name| !patterns.iter().any(|it| it.includes(name)));
+    let topics: Vec<_> = patterns.iter().map(TopicPattern::as_str).chain(names).collect();
     vec![
         group.name.clone(),
         if group.is_failing { "failing".to_owned() } else { group.state.clone() },

@@ -12,9 +12,12 @@ use tidings_command::output::{Output, count_noun};
 pub(crate) struct Args {
     /// Name of the group
     group: String,
-    /// The event type with its version, such as order.placed.v2
+    /// The event type with its version, such as order.placed.v2, or '*' for a catch-all
     #[arg(long = "type", value_name = "TYPE")]
     kind: String,
+    /// Forget the type only for this topic or pattern, as `tidings group show` lists it
+    #[arg(long)]
+    topic: Option<String>,
     /// Only show how many events wait for the type
     #[arg(long)]
     dry_run: bool,
@@ -24,7 +27,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Result<(), CliError> {
-    let body = |dry_run| ForgetRequest { kind: args.kind.clone(), dry_run };
+    let body =
+        |dry_run| ForgetRequest { topic: args.topic.clone(), kind: args.kind.clone(), dry_run };
     let forget = |dry_run| client.call(ForgetType::request(&args.group, &body(dry_run)));
     if !args.dry_run && !args.yes && output.is_for_people() && io::stdin().is_terminal() {
         output.hint(&describe(&forget(true).await?));
@@ -45,12 +49,13 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
 }
 
 fn describe(forgotten: &ForgetInfo) -> String {
-    let ForgetInfo { group, kind, waiting_keys, waiting_events, lag, dry_run } = forgotten;
+    let ForgetInfo { group, topics, kind, waiting_keys, waiting_events, lag, dry_run } = forgotten;
     let (forgets, will) = if *dry_run { ("would forget", "would") } else { ("forgets", "will") };
+    let topics = topics.join(", ");
     format!(
-        "{group} {forgets} {kind}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
+        "{group} {forgets} {kind} in {topics}\nwaiting for this type: {} in {}, of {} in all\nevents of this \
          type, also later ones, {will} be acknowledged unhandled; other events {will} be delivered\n\
-         if the service handles another version of the type, they {will} become dead letters instead",
+         if the service handles the type in another version or topic, they {will} become dead letters instead",
         count_noun(*waiting_events, "event"),
         count_noun(*waiting_keys, "key"),
         count_noun(*lag, "unsettled event"),

@@ -6,10 +6,11 @@ use tidings::api::{
 use tidings_command::output::{count, count_noun, table};
 use tidings_config::quantity::show_size;
 
-/// Paragraphs on the keyed state, on the waiting events, on the workers of each node and instance, and on the event
+/// Paragraphs on the patterns, the keyed state, the waiting events, the workers of each node and instance, and the event
 /// types. Empty paragraphs are left out.
 pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
-    let mut paragraphs: Vec<_> = group.keyed_state.iter().map(keyed_state).collect();
+    let mut paragraphs: Vec<_> =
+        patterns(group).into_iter().chain(group.keyed_state.iter().map(keyed_state)).collect();
     let is_explained = group.keyed_state.as_ref().is_some_and(|state| state.unreadable.is_some());
     let error = group.last_error.as_deref().filter(|_| !is_explained);
     paragraphs.extend(error.map(|error| format!("last error: {}", printable(error))));
@@ -29,16 +30,35 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
         false => &["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"],
     };
     paragraphs.extend(filled(header, nodes));
-    let types = group.types.iter().map(|EventTypeInfo { kind, handled_by, ignored_by }| {
+    let types = group.types.iter().map(|EventTypeInfo { topic, kind, handled_by, ignored_by }| {
         let list = |nodes: &[String]| if nodes.is_empty() { "-".into() } else { nodes.join(", ") };
-        vec![kind.clone(), list(handled_by), list(ignored_by)]
+        vec![printable(kind), list(handled_by), list(ignored_by), topic.clone()]
     });
-    paragraphs.extend(filled(&["TYPE", "HANDLED-BY", "IGNORED-BY"], types));
+    paragraphs.extend(filled(&["TYPE", "HANDLED-BY", "IGNORED-BY", "TOPIC"], types));
     paragraphs
 }
 
 pub(crate) fn state_limit(state: &KeyedStateInfo) -> String {
     state.bytes_max.map_or_else(|| "its share of the disk".to_owned(), show_size)
+}
+
+fn patterns(group: &GroupInfo) -> Option<String> {
+    let scope = group.pattern_scope.as_ref()?;
+    let mut text = format!("patterns: {}", group.patterns.join(", "));
+    if !scope.credentials.is_empty() {
+        let allowed =
+            if scope.allowed.is_empty() { "nothing".into() } else { scope.allowed.join(", ") };
+        text += &format!("\nallowed to {}: {allowed}", scope.credentials.join(" and "));
+    } else if scope.allowed.is_empty() {
+        text += "\nthey get no further topics until the service starts with a valid credential";
+    }
+    if let n_unread @ 1.. = scope.topics_without_room + scope.topics_disputed {
+        text += &format!(
+            "\nnot read: {}; `tidings status` says why",
+            count_noun(n_unread, "matching topic")
+        );
+    }
+    Some(text)
 }
 
 fn keyed_state(state: &KeyedStateInfo) -> String {

@@ -55,7 +55,11 @@ impl Scheduler {
     }
 
     fn reason(&self, queue: Queue, is_quota_full: bool) -> WaitReason {
-        let name = |event_type| self.types.name(event_type).to_owned();
+        if let Queue::Handler(restriction) = queue
+            && let Some(filter) = self.types.missing_handler(restriction)
+        {
+            return WaitReason::NoHandler(filter.clone());
+        }
         match queue {
             Queue::BackOff => WaitReason::Retry,
             Queue::Paused => WaitReason::Operator,
@@ -64,9 +68,6 @@ impl Scheduler {
             Queue::PoisonEvent => WaitReason::PoisonEvent,
             Queue::Breaker(it) => {
                 WaitReason::CircuitBreaker { event_type: self.breaker_names.name(it).to_owned() }
-            }
-            Queue::Handler(it) if !self.types.is_accepted(it) => {
-                WaitReason::NoHandler { event_type: name(it) }
             }
             Queue::Tenant(_) => WaitReason::TenantLimit,
             _ if self.is_at_limit() => WaitReason::GroupLimit,

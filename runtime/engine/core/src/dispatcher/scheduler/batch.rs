@@ -12,7 +12,7 @@ use tidings_types::seam::millis;
 
 use super::Scheduler;
 use super::routes::Access;
-use crate::declaration::{Batching, Limit};
+use crate::declaration::{Batching, Declaration, Limit};
 use crate::dispatcher::event_history::EventHistory;
 use crate::dispatcher::event_types::MemberIdx;
 use crate::dispatcher::key_table::{AttemptKind, Queue, Route};
@@ -88,9 +88,21 @@ impl Scheduler {
         &mut self,
         member: MemberIdx,
         kind: AttemptKind,
-    ) -> Option<&Event> {
+    ) -> Option<TrackedId> {
         let key = self.next_key(member, kind)?;
-        self.payload(self.table.key(key).first()?)
+        self.table.key(key).first().filter(|&id| self.payload(id).is_some())
+    }
+
+    /// See [`Declaration::is_batched`].
+    pub(in crate::dispatcher) fn is_batched(
+        &self,
+        id: TrackedId,
+        declaration: &Declaration,
+    ) -> bool {
+        let event = self.payload(id).filter(|_| !declaration.batched.is_empty());
+        event.is_some_and(|it| {
+            declaration.is_batched(self.types.shown(self.get(id).topic), it.kind())
+        })
     }
 
     /// Whether first attempts wait until there are enough of them for a full batch.
@@ -212,8 +224,12 @@ impl Scheduler {
 
     /// The queues from which a member takes the events for a kind of attempt.
     fn queues_of(&self, member: MemberIdx, kind: AttemptKind) -> impl Iterator<Item = Queue> {
-        let accepted =
-            self.types.restricted().filter(move |&it| self.types.is_accepted_by(it, member));
+        let restricted =
+            self.types.may_restrict().then(|| self.table.queues().ready_restrictions());
+        let accepted = restricted
+            .into_iter()
+            .flatten()
+            .filter(move |&it| self.types.is_accepted_by(it, member));
         let others = accepted.map(Queue::ReadyFor).chain([Queue::ReadyAt(member)]);
         [Queue::Ready(kind)].into_iter().chain(others.filter(move |_| kind == AttemptKind::First))
     }
@@ -301,7 +317,8 @@ impl Scheduler {
     /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.
     fn may_follow(&self, id: TrackedId, member: MemberIdx, has_permit: bool) -> bool {
         let tracked = self.get(id);
-        let restriction = self.payload(id).and_then(|event| self.types.restriction(event));
+        let restriction =
+            self.payload(id).and_then(|event| self.types.restriction(tracked.topic, event));
         let tenant = self.table.key(tracked.key).tenant.filter(|_| self.is_limited(id));
         tracked.stage() == Stage::Waiting
             && !tracked.has_failed()

@@ -57,7 +57,7 @@ impl Scheduler {
         let read = payload.map(|it| self.breaker_names.of_failure(event.0, it));
         // A new leader that has not read the event yet cannot tell whether there is an outage.
         let Some(breaker) = read.or(known) else { return Blame::Unknown };
-        let restriction = payload.and_then(|it| self.types.restriction(it));
+        let restriction = payload.and_then(|it| self.types.restriction(tracked.topic, it));
         let purpose = if 0 < tracked.n_crashes() { Purpose::AfterCrash } else { Purpose::Retry };
         let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
         self.set_breaker(id, breaker);

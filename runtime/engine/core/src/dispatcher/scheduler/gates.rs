@@ -8,7 +8,7 @@ use super::Scheduler;
 use super::routes::ROUTE_CHECK_MS;
 use crate::dispatcher::breaker_names::BreakerId;
 use crate::dispatcher::event_history::EventHistory;
-use crate::dispatcher::event_types::TypeId;
+use crate::dispatcher::event_types::Restriction;
 use crate::dispatcher::key_table::{AttemptKind, Place, Queue};
 use crate::dispatcher::tracked_events::{KeyId, Stage, TrackedId};
 
@@ -102,7 +102,7 @@ impl Scheduler {
         };
         // Retries have rounds of their own. In a queue with first attempts, they go first.
         let rank = turn.map_or(order, |turn| if kind == AttemptKind::First { turn } else { 0 });
-        let restriction = self.types.restriction(event);
+        let restriction = self.types.restriction(tracked.topic, event);
         // If the member and the leader crashed together, the uncommitted events would be handled
         // again. Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {
@@ -185,12 +185,12 @@ impl Scheduler {
     ///
     /// The payloads of its own key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
-    fn has_room_for(&self, event_type: TypeId, key: KeyId, rank: u64) -> bool {
-        let (queues, ready) = (self.table.queues(), Queue::ReadyFor(event_type));
+    fn has_room_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
+        let (queues, ready) = (self.table.queues(), Queue::ReadyFor(restriction));
         let n_bytes_max = self.budget.cache_bytes() + self.table.key(key).payload_bytes();
         let has_room =
             queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
-        self.types.is_accepted(event_type)
+        self.types.is_accepted(restriction)
             && (has_room || queues.last_rank(ready).is_none_or(|last| rank <= last))
     }
 
@@ -198,7 +198,7 @@ impl Scheduler {
     /// payload.
     pub(super) fn is_limited(&self, id: TrackedId) -> bool {
         !self.get(id).is_given_up()
-            && self.payload(id).is_none_or(|it| self.types.has_handler(it.kind()))
+            && self.payload(id).is_none_or(|it| self.types.has_handler(self.get(id).topic, it))
     }
 
     /// Whether no other key is ahead of this key in a queue.
@@ -231,8 +231,8 @@ impl Scheduler {
         for queue in self.type_queues() {
             match queue {
                 Queue::Breaker(breaker) => self.open_breaker_gate(breaker),
-                Queue::Handler(event_type) => {
-                    self.let_pass(queue, |this| this.wants_more_for(event_type));
+                Queue::Handler(restriction) => {
+                    self.let_pass(queue, |this| this.wants_more_for(restriction));
                 }
                 _ => {}
             }
@@ -287,16 +287,16 @@ impl Scheduler {
     }
 
     /// Whether another key that waits for a member with this type should get its payload back.
-    fn wants_more_for(&self, event_type: TypeId) -> bool {
+    fn wants_more_for(&self, restriction: Restriction) -> bool {
         let queues = [
-            Queue::ReadyFor(event_type),
+            Queue::ReadyFor(restriction),
             Queue::Load(AttemptKind::First),
             Queue::Load(AttemptKind::Retry),
-            Queue::Row(Some(event_type)),
+            Queue::Row(Some(restriction)),
         ];
         let n_keys: usize = queues.into_iter().map(|queue| self.table.queues().len(queue)).sum();
         let n_keys_max = if self.has_cache_room() { READY_FOR_TYPE_MAX } else { 1 };
-        self.types.is_accepted(event_type) && n_keys < n_keys_max
+        self.types.is_accepted(restriction) && n_keys < n_keys_max
     }
 
     /// While possible poison events are held, none of them starts. So they give up the turns that they have

@@ -68,7 +68,12 @@ impl Scheduler {
             }
             None => return None,
         };
-        Some(Route { purpose, breaker, failed_at, restriction: self.types.restriction(event) })
+        Some(Route {
+            purpose,
+            breaker,
+            failed_at,
+            restriction: self.types.restriction(tracked.topic, event),
+        })
     }
 
     /// Whether a member may take the first key of a route.

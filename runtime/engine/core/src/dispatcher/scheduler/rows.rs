@@ -145,7 +145,7 @@ impl Scheduler {
             Some((key.hash, Bytes::copy_from_slice(self.payload(key.first()?)?.key())))
         };
         // The few keys with a restricted type go first.
-        let restricted = self.types.restricted().map(Some).chain([None]);
+        let restricted = self.table.queues().row_restrictions().map(Some).chain([None]);
         let waiting = restricted.flat_map(|it| self.table.queues().keys(Queue::Row(it)));
         let waiting = waiting.take_while(|_| has_room);
         let wanted = locked.into_iter().chain(waiting.filter_map(describe));

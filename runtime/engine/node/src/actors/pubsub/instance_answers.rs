@@ -60,13 +60,14 @@ pub(crate) fn answer(
         }
         Question::Positions(group) => {
             let group = state.group(&group).filter(|_| permissions.may_join(&group));
-            json!(
+            let positions = group.map(|group| {
                 group
+                    .subscriptions
                     .iter()
-                    .flat_map(|it| &it.subscriptions)
-                    .map(|it| (it.floor, it.end))
+                    .map(|it| (it.topic, it.floor, it.end))
                     .collect::<Vec<_>>()
-            )
+            });
+            json!(positions)
         }
         Question::ServedElsewhere(mut groups) => {
             groups.retain(|group| permissions.may_join(group));

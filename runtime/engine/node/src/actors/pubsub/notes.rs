@@ -29,6 +29,7 @@ impl Shared {
                 }
             }
             Note::Applied(effects) => self.handle_effects(effects),
+            Note::TopicNamed(topic, name) => self.topics.insert_read_only(name.clone(), *topic),
             Note::Delivery(_) | Note::SnapshotInstalled => {}
             &Note::RemovedFromGroup(group) => {
                 self.groups.count_removal(group);
@@ -123,7 +124,7 @@ impl Shared {
                 }
                 Effect::GroupChanged(group) => {
                     self.groups.insert(group.group, &group.name);
-                    self.schemas.note_handled(&group.types);
+                    self.schemas.note_handled(group);
                     self.schemas.invalidate();
                 }
                 Effect::GroupRemoved { group } => {

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use ractor::ActorRef;
 use tidings_types::effect::CommandReply;
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::{Command, DeclaredTypes};
 use tidings_types::name::GroupName;
@@ -64,16 +65,18 @@ pub(crate) async fn join_group(
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
     let ServiceSpec { topics, start, is_broadcast, declaration, schemas, source, .. } = spec;
-    let kinds: Vec<_> = declaration.handled.iter().flatten().cloned().collect();
+    let handled = declaration.handled.clone().unwrap_or_default();
+    let create =
+        |types| Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
     if is_only_member && !node.shared.is_instance() {
-        forget_retired_types(node, &name, &kinds).await?;
+        forget_retired_types(node, &name, &handled, create(DeclaredTypes::Add(handled.clone())))
+            .await?;
     }
     let types =
-        if is_only_member { DeclaredTypes::Replace(kinds) } else { DeclaredTypes::Add(kinds) };
-    let create = Command::CreateGroup { name: name.clone(), topics, start, types };
-    let CommandReply::Group(group) = node.commands.run(create).await? else {
+        if is_only_member { DeclaredTypes::Replace(handled) } else { DeclaredTypes::Add(handled) };
+    let CommandReply::Group(group) = node.commands.run(create(types)).await? else {
         return Err(CommandError::Unknown);
     };
     for (topic, schema) in schemas {
@@ -84,7 +87,7 @@ pub(crate) async fn join_group(
         node.shared.groups.insert(group, &name);
         node.refresh_view().await?;
     } else {
-        // Workers need the names of the topics to choose their handlers.
+        // From here on, this node must know the group and its topics.
         node.catch_up().await?;
     }
     if let Some(source) = source {
@@ -101,24 +104,32 @@ pub(crate) async fn join_group(
 async fn forget_retired_types(
     node: &NodeHandle,
     group: &GroupName,
-    handled: &[String],
+    handled: &EventFilters,
+    add_handled: Command,
 ) -> Result<(), CommandError> {
     let name = group.clone();
     let known = node.read_state(move |state| state.group(&name)).await?;
     let Some(known) = known else { return Ok(()) };
     let has_timers = known.state.is_some_and(|totals| 0 < totals.n_timers);
-    let is_kept = |kind: &String| handled.contains(kind) || (has_timers && kind == TIMER_TYPE);
-    for event_type in known.types.iter().filter(|kind| !is_kept(kind)) {
+    let retired =
+        known.filters.select(|it| !(handled.covers(it) || (has_timers && it.kind() == TIMER_TYPE)));
+    // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
+    if !retired.patterns().is_empty() {
+        node.run(add_handled).await?;
+    }
+    for filter in retired.iter() {
         warn!(
             %group,
-            event_type,
+            event_type = filter.kind(),
+            topic = %filter.topic,
             "the service no longer handles this type; its pending and later events are skipped"
         );
-        let (group, event_type) = (known.id, event_type.clone());
-        let unsettled =
-            node.reader().unsettled_of_type(group, &event_type, FORGET_SEARCH_BYTES).await?;
-        node.run(Command::ForgetType { group, event_type, n_unsettled: unsettled.n_events })
+        let (group, filters) = (known.id, EventFilters::from(vec![filter.clone()]));
+        let unsettled = node
+            .reader()
+            .unsettled_of_type(group, (&filters, handled), FORGET_SEARCH_BYTES)
             .await?;
+        node.run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events }).await?;
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> Worke
         reports: ReportSender::new(group, node.handle.commands.pubsub.clone()),
         decode_failures: Arc::default(),
         member_lease: Arc::default(),
-        policy: Arc::new(|_| unreachable!("no event fails")),
+        policy: Arc::new(|_, _| unreachable!("no event fails")),
         clock: Arc::clone(&shared.clock),
         publisher: node.handle.publisher(),
         rng: Arc::new(Mutex::new(SplitMix::new(1))),

@@ -1,6 +1,7 @@
 //! Old and new versions of a service side by side must skip nothing.
 
 use tidings::testkit::TestCluster;
+use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
@@ -96,7 +97,7 @@ async fn after_a_rollback_forgetting_the_type_releases_its_keys() {
     let cluster = rolled_back(&calls).await;
     let forget = Command::ForgetType {
         group: GroupId::new(1),
-        event_type: NewType::TYPE.to_owned(),
+        filters: vec![EventFilter::new(NewType::TOPIC.parse().unwrap(), NewType::TYPE)].into(),
         n_unsettled: 0,
     };
     cluster.node(1).core().command(forget).await.expect("the group remembers the type");

@@ -1,0 +1,207 @@
+//! Keeps the subscriptions of groups equal to the [scope](crate::pattern_scope) of their patterns.
+//!
+//! This is part of the command that creates a topic or changes a credential, so no event can slip through in between.
+//! It never makes that command fail: a group without room goes without the topic until it has room.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tidings_types::credential::{Forbidden, Permissions};
+use tidings_types::effect::{Effect, Refused};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, GROUP_SUBSCRIPTIONS_MAX};
+use tidings_types::name::{CredentialName, GroupName, service_of};
+use tidings_types::offset::Offset;
+use tidings_types::share::{Share, Usage};
+
+use crate::group::{Group, group_mut};
+use crate::pattern_scope::PatternScope;
+use crate::state::StateMachine;
+
+/// Adds the present topics of new patterns to a [`Command::CreateGroup`], so that they get the checks and the start
+/// position of named topics. Other commands stay as they are.
+pub(super) fn expand(
+    state: &StateMachine,
+    mut command: Command,
+    credential: Option<&CredentialName>,
+) -> Result<Command, Refused> {
+    let Command::CreateGroup { name, topics, types, .. } = &mut command else { return Ok(command) };
+    let filters = types.filters();
+    if let Some(pattern) = filters.patterns().into_iter().find(|it| it.is_internal()) {
+        return Err(Forbidden::InternalPattern { pattern: pattern.clone() }.into());
+    }
+    // The command will be refused, and is not worth the work.
+    if !filters.is_within_limits() {
+        return Ok(command);
+    }
+    let known = state.group_ids.get(name).and_then(|group| state.groups.get(group));
+    let mut credentials = known.map(|it| state.credentials_of(it)).unwrap_or_default();
+    if let Some((name, found)) = credential.and_then(|it| state.credentials.get_key_value(it)) {
+        known.map_or(Ok(()), |group| check_newcomer(state, group, (name, &found.permissions)))?;
+        credentials.insert(name, &found.permissions);
+    }
+    let earlier = known.map(|it| it.filters.patterns()).unwrap_or_default();
+    let scope = PatternScope::new(name, filters, credentials.into_values());
+    // A topic of an earlier pattern that has found no room must not keep the service from restarting.
+    let added = scope.topics(&state.topics).filter(|(topic, name)| {
+        known.is_some_and(|it| it.subscriptions.contains_key(topic))
+            || !earlier.iter().any(|it| it.matches(name))
+    });
+    let named: BTreeSet<_> = topics.iter().collect();
+    let added: Vec<_> =
+        added.map(|(_, name)| name).filter(|it| !named.contains(it)).cloned().collect();
+    topics.extend(added);
+    Ok(command)
+}
+
+/// A further credential must not take topics from the members of a group. It may narrow the patterns only of a group
+/// that has neither members nor another credential.
+fn check_newcomer(
+    state: &StateMachine,
+    group: &Group,
+    (credential, permissions): (&CredentialName, &Permissions),
+) -> Result<(), Forbidden> {
+    let is_heir = group.members.is_empty() && state.credentials_of(group).is_empty();
+    let kept =
+        group.subscriptions.keys().filter(|it| !is_heir || !group.matched_topics.contains(it));
+    let mut names = kept.filter_map(|&topic| state.topic_name(topic));
+    names.find(|it| !permissions.may_consume(&group.name, it)).map_or(Ok(()), |topic| {
+        let group = service_of(group.name.as_str()).0.to_owned();
+        Err(Forbidden::Consume { credential: credential.clone(), group, topic: topic.clone() })
+    })
+}
+
+/// The service of a group has started, with or without a credential.
+pub(super) fn note_credential(
+    state: &mut StateMachine,
+    group: GroupId,
+    credential: Option<&CredentialName>,
+) {
+    let valid = state.groups.get(&group).map(|it| state.credentials_of(it)).unwrap_or_default();
+    let names = valid.into_keys().chain(credential).cloned().collect();
+    group_mut(&mut state.groups, group).expect("it was just declared").credentials = names;
+}
+
+/// Updates the groups that a command may have affected, and the groups that match a topic after `last_topic`.
+pub(super) fn follow(
+    state: &mut StateMachine,
+    last_topic: TopicId,
+    is_affected: impl Fn(GroupId) -> bool,
+    effects: &mut Vec<Effect>,
+) {
+    let is_due = |id: GroupId, group: &Group| {
+        let patterns = group.filters.patterns();
+        match is_affected(id) {
+            true => !patterns.is_empty() || !group.matched_topics.is_empty(),
+            false => patterns
+                .iter()
+                .any(|pattern| state.topics.after(last_topic).any(|it| pattern.matches(&it.name))),
+        }
+    };
+    let due: Vec<_> =
+        state.groups.iter().filter(|(id, it)| is_due(**id, it)).map(|(&id, _)| id).collect();
+    let mut room = Room::new(state);
+    for group in due {
+        let found = state.groups.get(&group).expect("it was just listed");
+        let change = plan_change(state, found, &mut room);
+        apply_change(state, group, change, effects);
+    }
+}
+
+/// The difference between the subscriptions of a group and the scope of its patterns.
+#[derive(Default)]
+struct Change {
+    left: Vec<TopicId>,
+    added: Vec<TopicId>,
+    /// The new [`Group::matched_topics`].
+    matched: BTreeSet<TopicId>,
+}
+
+fn plan_change(state: &StateMachine, group: &Group, room: &mut Room) -> Change {
+    let scope = state.scope_of(group);
+    let may_add = scope.is_some();
+    let scope = scope.unwrap_or_else(|| PatternScope::new(&group.name, &group.filters, []));
+    let named: BTreeSet<_> = group.filters.iter().map(|it| it.topic.as_str()).collect();
+    let mut change = Change::default();
+    for &topic in group.subscriptions.keys() {
+        let Some(name) = state.topic_name(topic).filter(|it| !named.contains(it.as_str())) else {
+            continue;
+        };
+        let was_matched = group.matched_topics.contains(&topic);
+        // A redriven event cannot be settled without its subscription.
+        let has_redriven = || 0 < group.dead_letters.n_redriven_from(topic, Offset::ZERO);
+        if scope.contains(name) || (was_matched && has_redriven()) {
+            change.matched.insert(topic);
+        } else if was_matched {
+            change.left.push(topic);
+        }
+    }
+    if may_add {
+        let n_kept = group.subscriptions.len() - change.left.len();
+        change.added = (scope.topics(&state.topics).map(|(topic, _)| topic))
+            .filter(|topic| !group.subscriptions.contains_key(topic))
+            .take(GROUP_SUBSCRIPTIONS_MAX.saturating_sub(n_kept))
+            .take_while(|topic| group.left_topics.contains_key(topic) || room.take(state, group))
+            .collect();
+        change.matched.extend(&change.added);
+    }
+    change
+}
+
+fn apply_change(
+    state: &mut StateMachine,
+    group: GroupId,
+    change: Change,
+    effects: &mut Vec<Effect>,
+) {
+    let Change { left, added, matched } = change;
+    let found = group_mut(&mut state.groups, group).expect("it was just listed");
+    left.iter().for_each(|&topic| found.leave_topic(topic, &mut state.quota));
+    for &topic in &added {
+        let events = state.topics.get(topic).expect("a pattern has matched it");
+        if topic <= found.last_old_topic && !found.left_topics.contains_key(&topic) {
+            found.subscribe(topic, events.end);
+        } else if let n_events @ 1.. = found.subscribe(topic, events.start) {
+            effects.push(Effect::Missed { group, topic, n_events });
+        }
+    }
+    found.matched_topics = matched;
+    if !left.is_empty() || !added.is_empty() {
+        effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
+    }
+}
+
+/// The subscriptions of the cluster and of credentials. They are counted once for a command, however many groups match.
+struct Room {
+    n_all: usize,
+    n_own: BTreeMap<CredentialName, usize>,
+}
+
+impl Room {
+    fn new(state: &StateMachine) -> Self {
+        Self { n_all: n_positions(state, |_| true), n_own: BTreeMap::new() }
+    }
+
+    /// Takes the room for one subscription of a group. Returns whether there was any.
+    fn take(&mut self, state: &StateMachine, group: &Group) -> bool {
+        let credentials = state.credentials_of(group);
+        let is_within_shares = credentials.iter().all(|(&name, permissions)| {
+            let count = || n_positions(state, |group| permissions.may_join(group));
+            let n_own = *self.n_own.entry(name.clone()).or_insert_with(count);
+            let usage = Usage { n_own, n_others: self.n_all - n_own };
+            Share::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, usage, 1).is_ok()
+        });
+        if !is_within_shares || ALL_SUBSCRIPTIONS_MAX <= self.n_all {
+            return false;
+        }
+        self.n_all += 1;
+        for name in credentials.into_keys() {
+            *self.n_own.entry(name.clone()).or_default() += 1;
+        }
+        true
+    }
+}
+
+fn n_positions(state: &StateMachine, is_counted: impl Fn(&GroupName) -> bool) -> usize {
+    state.groups.values().filter(|it| is_counted(&it.name)).map(|it| it.n_positions()).sum()
+}
