@@ -74,7 +74,7 @@ function tokenPage() {
     h(
       'p',
       sessionStorage.getItem('token')
-        ? 'The node has refused this token.'
+        ? 'The node has refused this token. Enter the token from the setting http.token, and not the credential of a service.'
         : 'Enter the token from the setting http.token.',
     ),
     h(

@@ -2,7 +2,7 @@
 
 import { openForget } from './dialogs.js';
 import { h } from './dom.js';
-import { bytes, number, printable } from './format.js';
+import { age, count, number, printable } from './format.js';
 
 /** A short queue comes and goes within a second, and would only make the page jump. */
 const WAITING_MS_MIN = 2000;
@@ -12,7 +12,7 @@ const table = (headers, rows) =>
 
 const numberCell = (n) => h('td.number', number(n));
 
-export function backlogView({ main: { backlog, oldest_unsettled_ms: oldest } }) {
+export function backlogView({ main: { backlog, lag, oldest_unsettled_ms: oldest } }) {
   if (!backlog || backlog.events + backlog.unread === 0 || oldest < WAITING_MS_MIN) return null;
   return h(
     'section.backlog',
@@ -20,9 +20,10 @@ export function backlogView({ main: { backlog, oldest_unsettled_ms: oldest } }) 
     h('h2', 'Waiting events'),
     h(
       'p.soft',
-      `${number(backlog.events)} of at most ${number(backlog.events_max)} are read, `,
-      `${number(backlog.unread)} not yet. `,
-      `Memory: ${bytes(backlog.payload_bytes)} of ${bytes(backlog.payload_bytes_max)}.`,
+      `${count(lag, 'event waits', 'events wait')}, the oldest for ${age(oldest)}.`,
+      backlog.events && backlog.unread
+        ? ` The reasons below cover the first ${number(backlog.events)}.`
+        : null,
     ),
     table(
       [h('th', 'Waiting for'), h('th.number', 'Keys'), h('th.number', 'Events')],
@@ -76,7 +77,7 @@ export function typesView({ main: { name, types, state } }) {
       h('td.code', type),
       h(
         'td',
-        handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no node'),
+        handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no process'),
         ignored.length ? h('span.soft', `; ignored by ${ignored.join(', ')}`) : null,
       ),
       h(

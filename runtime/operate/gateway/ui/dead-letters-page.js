@@ -16,13 +16,15 @@ const REASONS = {
   waited_too_long: 'its handler asked to wait for too long',
   wrong_topic: 'its type belongs to another topic',
 };
+/** A redrive would deliver such an event from the same wrong topic again. */
+const isMisplaced = ({ reason }) => reason === 'wrong_topic';
 const SHOWN = 6;
 /** After a redrive nothing is chosen, so that a second click does not redrive another one. */
 const editor = { path: '', data: null, draft: null, isDone: false };
 
 export function deadLettersPage(group, topic, offset) {
-  const { value } = get('/v1/dead', 1500);
-  if (!value) return h('p.soft', { key: 'loading' }, 'Loading…');
+  const { value, error } = get('/v1/dead', 1500);
+  if (!value) return h('p.soft', { key: 'loading' }, error?.detail ?? 'Loading…');
   const letters = value.dead_letters;
   if (!letters.length) {
     return h(
@@ -83,6 +85,7 @@ export function deadLettersPage(group, topic, offset) {
 function classView(list, chosen) {
   const [{ group, reason, message }] = list;
   const where = { where: { reason, error: message } };
+  const [action, open] = isMisplaced(list[0]) ? ['Discard', openDiscard] : ['Redrive', openRedrive];
   return h(
     'section.entry',
     { key: JSON.stringify([group, reason, message]) },
@@ -91,8 +94,8 @@ function classView(list, chosen) {
       h('b', message || REASONS[reason]),
       h(
         'button.button',
-        { onclick: () => openRedrive(group, where) },
-        list.length > 1 ? `Redrive all ${list.length}` : 'Redrive',
+        { onclick: () => open(group, where) },
+        list.length > 1 ? `${action} all ${list.length}` : action,
       ),
     ),
     h('p.soft', `${group}: ${REASONS[reason] ?? reason}`),
@@ -150,7 +153,9 @@ function letterView(letter) {
   };
   const commands = [
     isEdited ? `tidings dead edit ${group} ${where} ${error ? '…' : quote(draft.payload)}` : null,
-    `tidings dead redrive ${group} ${where}`,
+    isMisplaced(letter)
+      ? `tidings dead discard ${group} ${where} --dry-run`
+      : `tidings dead redrive ${group} ${where}`,
   ];
   return h(
     'section.sheet',
@@ -165,7 +170,7 @@ function letterView(letter) {
       value: text,
       rows: Math.min(16, text.split('\n').length + 1),
       spellcheck: 'false',
-      readonly: !isJson,
+      readonly: !isJson || isMisplaced(letter),
       'aria-label': 'Payload',
       class: error ? 'bad' : '',
       oninput: edit,
@@ -178,13 +183,21 @@ function letterView(letter) {
     failsAgain
       ? h('p.soft', 'It will fail again unless you change the payload or the handler.')
       : null,
+    isMisplaced(letter)
+      ? h(
+          'p.soft',
+          'The service takes this type only from another topic. Publish the event there, and discard this dead letter.',
+        )
+      : null,
     h(
       'div.actions',
-      h(
-        'button.button.primary',
-        { disabled: Boolean(error), onclick: redrive },
-        isEdited ? 'Save and redrive' : 'Redrive',
-      ),
+      isMisplaced(letter)
+        ? null
+        : h(
+            'button.button.primary',
+            { disabled: Boolean(error), onclick: redrive },
+            isEdited ? 'Save and redrive' : 'Redrive',
+          ),
       isEdited
         ? h(
             'button.button',

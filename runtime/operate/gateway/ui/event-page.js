@@ -1,12 +1,14 @@
 // One event: what did each service do with it, and which events followed?
 
+import { chainOf, chainView, stepLink, stepName } from './chain-view.js';
 import { h } from './dom.js';
 import {
+  clientName,
   clock,
   duration,
-  eventLink,
   failures,
   keyLink,
+  list,
   position,
   printable,
   since,
@@ -14,20 +16,22 @@ import {
 } from './format.js';
 import { keyPage } from './key-page.js';
 import { payloadBlock } from './payload.js';
-import { byAttention, durationOrResult, resultOf } from './results.js';
-import { colour, get, state } from './store.js';
-
-const DEPTH_MAX = 6;
-const RELATED_MAX = 8;
-/** Events whose groups are shown below the first one. */
-const EVENTS_MAX = 40;
+import {
+  byAttention,
+  durationOrResult,
+  isPassive,
+  merge,
+  passiveText,
+  resultOf,
+} from './results.js';
+import { colour, get, topicNamed } from './store.js';
 
 export function eventPage(idOrTopic, offset) {
   const isById = offset === undefined;
   const { value: history, error } = historyAt(
     isById
-      ? `/v1/events/${encodeURIComponent(idOrTopic)}`
-      : `/v1/topics/${idOrTopic}/events/${offset}`,
+      ? `/v1/events/${encodeURIComponent(idOrTopic)}?related=false`
+      : `/v1/topics/${idOrTopic}/events/${offset}?related=false`,
   );
   // Ids and keys look alike.
   if (isById && isNotFound(error)) return keyPage(idOrTopic, error.detail);
@@ -41,41 +45,45 @@ export function eventPage(idOrTopic, offset) {
     );
   }
   if (!history?.event) return h('p.soft', { key: 'loading' }, 'Loading…');
-  const { event, topic, groups, caused_by: cause } = history;
-  const publishers = state.tick.topics.find((it) => it.name === topic)?.publishers ?? [];
-  const publisher = !cause && publishers.length === 1 ? `, by ${publishers[0]}` : '';
+  const { event, topic, groups } = history;
+  const chain = chainOf(history);
+  const step = chain.value?.events.find((it) => it.topic === topic && it.id === event.id);
+  const cause = chain.value?.events[step?.cause?.index];
   return h(
     'div',
     { key: `event ${event.id}` },
     h(
       'div.title',
       h('i.dot', { class: colour(topic) }),
-      h('h1', event.type),
+      h('h1', stepName(step ?? event)),
       h('span', { class: toneOf(groups) }, resultText(groups)),
     ),
     cause
       ? h(
           'p.cause',
-          'Emitted by ',
-          h('a', { href: `#/services/${cause.service}` }, cause.service),
+          step.timer ? 'Set by ' : 'Emitted by ',
+          h('a', { href: `#/services/${step.cause.group}` }, step.cause.group),
           ' while it handled ',
           h(
             'a',
-            { href: eventLink(cause) },
+            { href: stepLink(cause) },
             h('i.dot', { class: colour(cause.topic) }),
-            cause.type,
+            stepName(cause),
           ),
         )
       : null,
     h(
       'div.columns.event',
-      traceView(history),
+      h('div', traceView(history), chainView(chain, step)),
       h(
         'section',
         h(
           'dl.pairs',
           pair('Offset', h('a.code', { href: `#/topics/${topic}` }, position(topic, event))),
-          pair('Published', `${clock(event.time, true)}, ${since(event.time)} ago${publisher}`),
+          pair(
+            'Published',
+            `${clock(event.time, true)}, ${since(event.time)} ago${publisherOf(history)}`,
+          ),
           pair(
             'Key',
             event.key
@@ -86,10 +94,17 @@ export function eventPage(idOrTopic, offset) {
           (event.headers ?? []).map(([name, value]) => pair(name, h('span.code.as-sent', value))),
         ),
         h('pre.data', payloadBlock(event)),
-        h('p.soft.small', history.note[0].toUpperCase() + history.note.slice(1), '.'),
       ),
     ),
   );
+}
+
+/** Only an event that came over HTTP names its publisher. Otherwise the only known publisher of its topic is a good guess. */
+function publisherOf({ topic, event, published_by: client }) {
+  if (client) return `, by ${client}`;
+  const publishers = topicNamed(topic)?.publishers ?? [];
+  const isEmitted = event.headers?.some(([name]) => name === 'causationid');
+  return publishers.length === 1 && !isEmitted ? `, probably by ${clientName(publishers[0])}` : '';
 }
 
 /** The search for an id that does not exist is expensive, so it is repeated seldom. */
@@ -110,78 +125,29 @@ function toneOf(groups) {
   return has('handled') && !has('unknown') ? 'good' : 'soft';
 }
 
-/** For example "retrying in mail; ignored by billing and tracking; handled by dispatch". */
+/** For example "retrying in mail; handled by billing and dispatch". Passive groups are named only if all are passive. */
 function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
-  const names = new Intl.ListFormat('en-GB');
   const describe = (alike) => {
     const areAll = alike.length === groups.length && groups.length > 1;
-    const who = areAll
-      ? `all ${groups.length} groups`
-      : names.format(alike.map((group) => group.group));
+    const who = areAll ? `all ${groups.length} groups` : list(alike.map((group) => group.group));
     const { name, text } = resultOf(alike[0]);
     return `${text} ${alike[0].state === 'settled' ? 'by' : 'in'} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;
   };
-  const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).name);
+  const named = groups.every(isPassive) ? groups : groups.filter((group) => !isPassive(group));
+  const byResult = Map.groupBy(named.toSorted(byAttention), (group) => resultOf(group).name);
   return [...byResult.values()].map(describe).join('; ');
 }
 
-/** All rows of the trace: each group, below it the events that it emitted, and what became of those. */
-function rowsOf(history, depth = 0, left = { events: EVENTS_MAX }) {
-  return merge(history.groups).flatMap((group) => [
-    { kind: 'group', depth, topic: history.topic, group },
-    ...group.emitted.slice(0, RELATED_MAX).flatMap((related) => {
-      const next =
-        depth < DEPTH_MAX && left.events-- > 0
-          ? get(`/v1/events/${encodeURIComponent(related.id)}`, 1500).value
-          : null;
-      return [
-        { kind: 'event', depth: depth + 1, related },
-        ...(next ? rowsOf(next, depth + 1, left) : []),
-      ];
-    }),
-  ]);
-}
-
-/** A service that runs everywhere is one row for all nodes that settled the event in the same way. */
-function merge(groups) {
-  const merged = new Map();
-  for (const group of groups) {
-    const name = group.state === 'settled' ? group.service : group.group;
-    const key = `${name} ${resultOf(group).name}`;
-    const before = merged.get(key);
-    merged.set(
-      key,
-      before
-        ? {
-            ...before,
-            n: before.n + 1,
-            attempt_history: [...before.attempt_history, ...group.attempt_history],
-            emitted: [...before.emitted, ...group.emitted],
-          }
-        : { ...group, name, n: 1 },
-    );
-  }
-  return [...merged.values()];
-}
-
 /** Time grows by powers of ten, so that a handler of 2 ms and a back-off of 30 s both show. */
-function traceView(history) {
-  const rows = rowsOf(history);
-  const start = Date.parse(history.stored_at);
-  const times = rows.flatMap((row) =>
-    row.related
-      ? [row.related.time]
-      : [
-          ...row.group.attempt_history.map((attempt) => attempt.at),
-          row.group.next_attempt_at ?? start,
-        ],
-  );
-  const span =
-    Math.max(
-      20,
-      ...times.map((time) => (typeof time === 'number' ? time : Date.parse(time)) - start),
-    ) * 1.2;
+function traceView({ topic, groups, stored_at: storedAt }) {
+  if (!groups.length) return h('section', h('p.soft', 'No service subscribes to this topic.'));
+  const start = Date.parse(storedAt);
+  const times = groups.flatMap((group) => [
+    ...group.attempt_history.map((attempt) => attempt.at),
+    group.next_attempt_at ?? storedAt,
+  ]);
+  const span = Math.max(20, ...times.map((time) => Date.parse(time) - start)) * 1.2;
   const left = (ms) =>
     Math.min(100, (Math.log10(Math.max(0, ms) + 1) / Math.log10(span + 1)) * 100);
   const marks = [
@@ -195,6 +161,8 @@ function traceView(history) {
     [86400e3, '1 day'],
   ];
   const shown = marks.filter(([ms]) => ms < span && left(ms) > 12 && left(ms) < 97);
+  const rows = (some) => merge(some).map((group) => groupRow(topic, group, start, left));
+  const folded = groups.every(isPassive) ? [] : groups.filter(isPassive);
   return h(
     'section.trace',
     h(
@@ -202,35 +170,14 @@ function traceView(history) {
       h('span', 'stored'),
       shown.map(([ms, name]) => h('span', { key: name, style: { left: `${left(ms)}%` } }, name)),
     ),
-    rows.length
-      ? rows.map((row, index) =>
-          row.kind === 'event' ? relatedRow(row, start, left) : groupRow(row, start, left, index),
-        )
-      : h('p.soft', 'No service subscribes to this topic.'),
+    rows(groups.filter((group) => !folded.includes(group))),
+    folded.length
+      ? h('details', { key: 'passive' }, h('summary.soft', passiveText(folded)), rows(folded))
+      : null,
   );
 }
 
-const indent = (depth) => ({ 'padding-left': `${depth * 18}px` });
-
-function relatedRow({ depth, related }, start, left) {
-  return h(
-    'div.row',
-    { key: related.id, class: colour(related.topic) },
-    h(
-      'a.cut',
-      { href: eventLink(related), style: indent(depth) },
-      h('i.dot'),
-      h('u', related.type),
-    ),
-    h(
-      'div.time',
-      h('i.emitted', { style: { left: `${left(Date.parse(related.time) - start)}%` } }),
-    ),
-    h('span.soft', 'emitted'),
-  );
-}
-
-function groupRow({ depth, topic, group }, start, left, index) {
+function groupRow(topic, group, start, left) {
   // No handler ran for an ignored event, so there is no time to show.
   const attempts = group.attempt_history.filter((attempt) => attempt.outcome !== 'ignored');
   const failed = attempts.filter((attempt) => attempt.message);
@@ -247,15 +194,15 @@ function groupRow({ depth, topic, group }, start, left, index) {
   const { tone = 'soft', help } = resultOf(group);
   return h(
     'div',
-    { key: `${index} ${group.name}` },
+    { key: group.group },
     h(
       'div.row',
       { class: colour(topic) },
       h(
         'a.cut',
-        { href: `#/services/${group.service}`, style: indent(depth) },
+        { href: `#/services/${group.service}` },
         h('b', group.name),
-        group.n > 1 ? h('span.soft', ` on ${group.n} nodes`) : null,
+        group.n > 1 ? h('span.soft', ` × ${group.n}`) : null,
       ),
       h(
         'div.time',

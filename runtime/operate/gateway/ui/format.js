@@ -82,8 +82,16 @@ export const eventLink = ({ id }) => `#/events/${encodeURIComponent(id)}`;
 
 export const keyLink = (key) => `#/keys/${encodeURIComponent(key)}`;
 
+/** The URL of the node, with the path prefix of a reverse proxy, and without a slash at its end. */
+export const server = location.origin + location.pathname.replace(/\/ui\/[^/]*$/, '');
+
 /** A command for this node, as a person would type it. */
 export const command = (text) =>
-  location.port === '7270' || !text.startsWith('tidings ')
-    ? text
-    : `${text} --server ${location.origin}`;
+  server.endsWith(':7270') || !text.startsWith('tidings ') ? text : `${text} --server ${server}`;
+
+/** For example "basket, catalog and payment". */
+export const list = (names) => new Intl.ListFormat('en-GB').format(names);
+
+/** A publisher in words. */
+export const clientName = (name) =>
+  name === 'http' ? 'HTTP clients' : name === 'program' ? 'this program' : name;

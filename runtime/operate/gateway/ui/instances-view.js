@@ -12,13 +12,17 @@ export function instancesView(instances) {
     instances,
     (it) => `${it.program} ${it.version}`.trim() || 'unknown',
   );
+  const isOneProgram = instances.every((it) => it.program === instances[0].program);
   const summary = [...versions].map(([version, all]) => `${all.length} × ${version}`).join(' · ');
   return h(
     'section.instances',
     h(
       'div.title',
       h('h2', 'Instances'),
-      h('span.soft.cut', versions.size > 1 ? summary : count(instances.length, 'instance')),
+      h(
+        'span.soft.cut',
+        versions.size > 1 && isOneProgram ? summary : count(instances.length, 'instance'),
+      ),
     ),
     h(
       'table',
@@ -27,9 +31,10 @@ export function instancesView(instances) {
         h(
           'tr',
           h('th', 'Instance'),
+          h('th', 'Program'),
           h('th', 'State'),
           h('th.wide-only', 'Credential'),
-          h('th', 'Version'),
+          h('th.wide-only', 'Version'),
           h('th.wide-only', 'Host'),
           h('th.wide-only', 'Uptime'),
           h('th.wide-only', 'Groups'),
@@ -49,9 +54,10 @@ function row(instance) {
     'tr',
     { key: id },
     h('td', h('span.code', id)),
+    text('td', program, `${program} ${version}`),
     h('td', { class: TONES[state] ?? 'warn' }, instance.is_revoked ? 'revoked' : state),
     text('td.wide-only', instance.credential),
-    text('td', version, `${program} ${version}`),
+    text('td.wide-only', version),
     text('td.wide-only', host, `${host}, process ${instance.pid}, from ${instance.address}`),
     h('td.wide-only', instance.started_at && state !== 'lost' ? since(instance.started_at) : '–'),
     text('td.wide-only', instance.groups.join(', ')),

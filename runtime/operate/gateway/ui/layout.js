@@ -10,21 +10,23 @@ const GAP_MIN = 52;
 const GAP_MAX = 130;
 const ROW_GAP = 22;
 const PORT_GAP = 11;
-const CORNER = 12;
+const CORNER = 8;
+/** Each line ends with a straight piece of this length, for its arrowhead. */
+export const ARROW = 8;
 const TRACK_GAP = 11;
 /** Room at the sides of the map for lines that go back. */
 const MARGIN = GAP_MIN / 2;
 
 /**
  * Places nodes in columns.
- * A node is { id, kind, width, height, targets }, and gets x, y and column. Returns the lines and the size of the map.
+ * A node is { id, kind, width, height, targets }, and gets x, y and column. Returns the lines, each with its `path` and its `end`, and the size of the map.
  */
 export function layOut(nodes, width) {
   const byId = new Map(nodes.map((node) => [node.id, node]));
   for (const node of nodes) node.targets = [...new Set(node.targets)].filter((id) => byId.has(id));
   const backward = assignColumns(nodes, byId);
   const { links, columns } = connect(nodes, byId, backward);
-  arrange(columns, links);
+  arrange(columns, links, new Set([...backward].flatMap((line) => line.split('>'))));
   const bottom = Math.max(0, ...columns.flat().map((node) => node.y + node.height));
   const detours = assignTracks(backward, byId, bottom + ROW_GAP);
   const margins = {
@@ -40,11 +42,13 @@ export function layOut(nodes, width) {
   const forward = [...groupBy(links, (link) => link.line)].map(([line, of]) => ({
     ...endsOf(line),
     path: forwardPath(of, edges, portOf),
+    end: { x: of.at(-1).to.x, y: portOf('to', of.at(-1)) },
   }));
   const back = detours.map((detour) => ({
     from: detour.from.id,
     to: detour.to.id,
     path: detourPath(detour, detours, edges, portOf),
+    end: { x: detour.to.x, y: portOf('to', { from: detour.track, to: detour.to }) },
   }));
   return {
     lines: [...forward, ...back],
@@ -129,8 +133,11 @@ function connect(nodes, byId, backward) {
   return { links, columns: Array.from(columns, (column) => column ?? []) };
 }
 
-/** Moves each node near those that it is connected to, again and again, and keeps the gaps. */
-function arrange(columns, links) {
+/**
+ * Moves each node near its neighbours, again and again, and keeps the gaps. The ends of lines that go back
+ * are at the bottom, so that these lines cross few others on the way to their tracks.
+ */
+function arrange(columns, links, lowest) {
   const neighbours = new Map();
   for (const { from, to } of links) {
     neighbours.set(from, [...(neighbours.get(from) ?? []), to]);
@@ -149,7 +156,8 @@ function arrange(columns, links) {
           return [node, near.reduce((total, other) => total + middle(other), 0) / near.length];
         }),
       );
-      if (round < 16) column.sort((a, b) => wish.get(a) - wish.get(b));
+      if (round < 16)
+        column.sort((a, b) => lowest.has(a.id) - lowest.has(b.id) || wish.get(a) - wish.get(b));
       place(
         column,
         column.map((node) => wish.get(node)),
@@ -246,7 +254,7 @@ function assignPorts(links) {
 function forwardPath(links, edges, portOf) {
   const [first, last] = [links[0], links.at(-1)];
   const curves = links.map((link) => {
-    const [x0, x1] = [edges[link.from.column].right, edges[link.to.column].left];
+    const [x0, x1] = [edges[link.from.column].right, edges[link.to.column].left - ARROW];
     const [y0, y1] = [portOf('from', link), portOf('to', link)];
     const bend = (x0 + x1) / 2;
     return `H${x0}C${bend} ${y0} ${bend} ${y1} ${x1} ${y1}`;
@@ -263,7 +271,9 @@ function detourPath(detour, detours, edges, portOf) {
     const tracks = [...new Set(beside.map((other) => other.track))];
     return (
       CORNER +
-      tracks.indexOf(track) * Math.min(6, (MARGIN - CORNER - 2) / Math.max(1, tracks.length - 1))
+      ARROW +
+      tracks.indexOf(track) *
+        Math.min(8, (MARGIN - CORNER - ARROW - 2) / Math.max(1, tracks.length - 1))
     );
   };
   const right = edges[from.column].right + distance('from');
@@ -296,6 +306,7 @@ export function stack(topics, width) {
         from: topic.id,
         to: reader.id,
         path: `M16 ${start}V${end}q0 ${CORNER} ${CORNER} ${CORNER}H34`,
+        end: { x: 34, y: middle(reader) },
       });
       y += reader.height + 10;
     }

@@ -1,5 +1,6 @@
 // The moving dots of the map, on a canvas above the lines. One dot is one event, or a round number of events.
 
+import { ARROW } from './layout.js';
 import { map, topicOf } from './map-view.js';
 import { colour, services, state, topicNamed } from './store.js';
 
@@ -93,8 +94,8 @@ function setFlow(line) {
       : 0;
   // As the browser shows it, in the light or dark theme.
   line.colour = getComputedStyle(
-    motion.canvas.parentNode.querySelector(`.lines .${colour(line.topic)}`),
-  ).stroke;
+    motion.canvas.parentNode.querySelector(`.lines polygon.${colour(line.topic)}`),
+  ).fill;
 }
 
 function frame(now) {
@@ -123,7 +124,7 @@ function fill() {
     });
 }
 
-const lengthOf = (line) => (line.points.length - 1) * STEP - line.queue * 8;
+const lengthOf = (line) => (line.points.length - 1) * STEP - ARROW - line.queue * 8;
 
 function move(seconds) {
   for (const line of motion.lines) {
@@ -145,10 +146,11 @@ function draw() {
     const point = line.points[Math.min(line.points.length - 1, Math.max(0, Math.round(at / STEP)))];
     pen.fillStyle = line.colour;
     pen.beginPath();
-    pen.arc(point.x, point.y, 3.1, 0, 7);
+    pen.arc(point.x, point.y, 2.8, 0, 7);
     pen.fill();
   };
   for (const { line, at } of motion.dots) dot(line, at);
   for (const line of motion.lines)
-    for (let n = 0; n < line.queue; n++) dot(line, (line.points.length - 1) * STEP - 5 - n * 8);
+    for (let n = 0; n < line.queue; n++)
+      dot(line, (line.points.length - 1) * STEP - ARROW - 5 - n * 8);
 }

@@ -3,13 +3,25 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish } from './dialogs.js';
-import { clock, command, count, eventLink, number, rate, short, since, sum } from './format.js';
+import {
+  clock,
+  command,
+  count,
+  eventLink,
+  list,
+  number,
+  position,
+  rate,
+  server,
+  short,
+  since,
+  sum,
+} from './format.js';
 import { eventsPerDot } from './map-motion.js';
-import { legend, map, mapView } from './map-view.js';
-import { summary } from './payload.js';
+import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
-import { byAttention, durationOrResult, resultOf } from './results.js';
-import { colour, get, isDown, request, services, state, updateSoon } from './store.js';
+import { byAttention, isPassive, resultOf, resultView } from './results.js';
+import { colour, get, isDown, ownTopics, request, services, state, updateSoon } from './store.js';
 
 const EVENTS_SHOWN = 10;
 /** The most rows that one topic adds in a second. A faster list could not be read. */
@@ -28,7 +40,7 @@ export function mapPage() {
       numbers(),
       otherProblems(problems.filter((problem) => problem !== worst)),
     ),
-    h('section.band', mapView(), legend(eventsPerDot())),
+    h('section.band', mapView(), catchAllsView(), legend(eventsPerDot())),
     latestEvents(),
   );
 }
@@ -149,7 +161,7 @@ function readLatest() {
   if (latest.isPaused || latest.at === tick.time_ms) return;
   const isFirst = !latest.at;
   latest.at = tick.time_ms;
-  const chosen = tick.topics
+  const chosen = ownTopics()
     .filter(countNew)
     .toSorted((a, b) => b.published_per_second - a.published_per_second)
     .slice(0, 3);
@@ -172,6 +184,7 @@ function readLatest() {
   }
 }
 
+/** This page is often left open on a wall, so it shows neither payloads nor keys. */
 function latestEvents() {
   readLatest();
   const readers = services().filter((service) => service.topics.length);
@@ -190,7 +203,7 @@ function latestEvents() {
           'tr',
           h('th.wide-only', 'Time'),
           h('th', 'Latest events'),
-          h('th.wide-only'),
+          h('th.wide-only', 'Topic'),
           hasColumns
             ? readers.map((it) => h('th', { key: it.name, class: it.tone }, it.name))
             : h('th', 'Result'),
@@ -211,7 +224,7 @@ function latestEvents() {
             },
             h('td.soft.wide-only', clock(event.time)),
             h('td', h('a', { href }, h('i.dot', { class: colour(event.topic) }), event.type)),
-            h('td.fill.soft.wide-only.payload', summary(event)),
+            h('td.fill.soft.wide-only', position(event.topic, event)),
             hasColumns
               ? readers.map((it) =>
                   h(
@@ -229,16 +242,14 @@ function latestEvents() {
       ? null
       : h(
           'p.soft',
-          state.tick.topics.some((topic) => topic.end > topic.start)
-            ? 'Loading…'
-            : 'No events yet.',
+          ownTopics().some((topic) => topic.end > topic.start) ? 'Loading…' : 'No events yet.',
         ),
   );
 }
 
 /** What each group did with an event. It is not asked for again once all are done. */
-function groupsOf({ id }) {
-  const path = `/v1/events/${encodeURIComponent(id)}?related=false`;
+function groupsOf({ topic, offset }) {
+  const path = `/v1/topics/${topic}/events/${offset}?related=false`;
   const groups = get(path).value?.groups ?? [];
   return groups.every((group) => group.state === 'settled') && groups.length
     ? groups
@@ -256,24 +267,22 @@ function resultsOf(groups) {
   return results;
 }
 
-function resultView(group, text = durationOrResult(group)) {
-  const { name, help } = resultOf(group);
-  return h('span.result', { class: name, title: help }, text);
-}
-
-/** Without room for a column each: the services that are not done, or else how many had which result. */
+/** Without room for a column each: the services that are not done, or else the services that have worked. */
 function shortResult(results) {
   const groups = [...results.values()];
   const open = groups.filter((group) => group.state !== 'settled');
   if (open.length) return open.map((group) => resultView(group, group.service));
-  const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).text);
-  return [...byResult].map(([text, alike]) =>
-    h('div', resultView(alike[0], `${text} by ${alike.length}`)),
-  );
+  const active = groups.filter((group) => !isPassive(group));
+  const shown = (active.length ? active : groups).toSorted(byAttention);
+  return [...Map.groupBy(shown, (group) => resultOf(group).text)].map(([text, alike]) => {
+    const who =
+      map.width > 900 && alike.length <= 4 ? list(alike.map((it) => it.service)) : alike.length;
+    return h('div', resultView(alike[0], `${text} by ${who}`));
+  });
 }
 
 function firstSteps() {
-  const curl = `curl ${location.origin}/v1/topics/users/events \\\n  -H 'content-type: application/json' \\\n  -d '{"type":"user.signed_up.v1","data":{"user_id":"u-1","email":"ada@example.org"}}'`;
+  const curl = `curl ${server}/v1/topics/users/events \\\n  -H 'content-type: application/json' \\\n  -d '{"type":"user.signed_up.v1","data":{"user_id":"u-1","email":"ada@example.org"}}'`;
   return h(
     'div.headline',
     { key: 'first-steps' },

@@ -1,14 +1,16 @@
 // The map: topics and services with the lines between them, and the dots that stand for events.
 
 import { h } from './dom.js';
-import { age, count, duration, number, rate, short, since, sum } from './format.js';
+import { age, clientName, count, duration, number, rate, short, since, sum } from './format.js';
 import { layOut, stack } from './layout.js';
-import { colour, isInstance, services, state, stateOf, update } from './store.js';
+import { isHidden, selection, toggleHidden, TOPICS_MAX, topicsOf } from './map-selection.js';
+import { colour, isInstance, ownTopics, services, state, stateOf, update } from './store.js';
 
-const TOPICS_MAX = 40;
 const NARROW = 720;
 const CARD = { width: 214, height: 76 };
-const SMALL_CARD = { width: 156, height: 38 };
+const SMALL_CARD = { width: 84, height: 48 };
+/** A map that would have to shrink further scrolls instead. */
+const ZOOM_MIN = 0.78;
 const TOPIC_HEIGHT = 30;
 const TRAY_ROW = 22;
 
@@ -17,57 +19,40 @@ export const map = { width: 0, plan: null, key: '', over: null, node: null, isSm
 
 const pen = document.createElement('canvas').getContext('2d');
 function textWidth(text) {
-  pen.font = '600 13.5px Text, system-ui, sans-serif';
-  return pen.measureText(text).width;
-}
-
-/** The busiest topics, those with a problem first, and the services around them. */
-function selection() {
-  const troubled = new Set(
-    services()
-      .filter((it) => it.problem)
-      .flatMap((it) => it.topics),
-  );
-  const weight = (topic) => (troubled.has(topic.name) ? 1e9 : 0) + topic.published_per_second;
-  const { topics } = state.tick;
-  const shown =
-    topics.length > TOPICS_MAX
-      ? topics.toSorted((a, b) => weight(b) - weight(a)).slice(0, TOPICS_MAX)
-      : topics;
-  const names = new Set(shown.map((topic) => topic.name));
-  const isNear = (service) =>
-    [...service.topics, ...service.publishes].some((name) => names.has(name));
-  return {
-    topics: shown,
-    services: topics.length > TOPICS_MAX ? services().filter(isNear) : services(),
-  };
+  pen.font = '700 13.5px Text, system-ui, sans-serif';
+  return Math.ceil(pen.measureText(text).width);
 }
 
 const isWaiting = (service) => Boolean(service.problem) && service.lag > 5;
 
-function nodesOf({ topics, services: shown }, isSmall) {
-  const known = new Set(shown.map((service) => service.name));
-  const clients = [...new Set(topics.flatMap((topic) => topic.publishers))].filter(
-    (name) => !known.has(name),
-  );
+/** A card is as wide as its name needs. */
+function cardSize(service, isSmall) {
+  const name = textWidth(service.name);
+  if (isSmall) {
+    const text = Math.max(name, service.problem ? textWidth(stateOf(service)) : 0);
+    return { ...SMALL_CARD, width: Math.max(SMALL_CARD.width, text + 26) };
+  }
+  const [beside, tray] = isWaiting(service) ? [130, TRAY_ROW] : [84, 0];
+  return { width: Math.max(CARD.width, name + beside), height: CARD.height + tray };
+}
+
+function nodesOf({ topics, services: shown, clients }, isSmall) {
   const targets = (name) =>
     topics.filter((topic) => topic.publishers.includes(name)).map((topic) => `t:${topic.name}`);
-  const size = (service) =>
-    isSmall ? SMALL_CARD : { ...CARD, height: CARD.height + (isWaiting(service) ? TRAY_ROW : 0) };
   return [
     ...clients.map((name) => ({
       id: `c:${name}`,
       kind: 'client',
       name,
-      width: textWidth(clientName(name)) + 4,
-      height: 24,
+      width: textWidth(clientName(name)) + 20,
+      height: TOPIC_HEIGHT,
       targets: targets(name),
     })),
     ...shown.map((service) => ({
       id: `s:${service.name}`,
       kind: 'service',
       name: service.name,
-      ...size(service),
+      ...cardSize(service, isSmall),
       targets: targets(service.name),
     })),
     ...topics.map((topic) => ({
@@ -83,10 +68,6 @@ function nodesOf({ topics, services: shown }, isSmall) {
   ];
 }
 
-/** Who publishes, if it is no service. */
-export const clientName = (name) =>
-  ({ http: 'HTTP clients', program: 'this program' })[name] ?? name;
-
 /** Computes the places again if anything that they depend on has changed. */
 function plan() {
   const selected = selection();
@@ -94,12 +75,13 @@ function plan() {
   if (key === map.key) return map.plan;
   map.key = key;
   if (map.width < NARROW) {
+    map.isSmall = selected.services.length > 4;
     const topics = selected.topics.map((topic) => ({
       topic: {
         id: `t:${topic.name}`,
         kind: 'topic',
         name: topic.name,
-        width: textWidth(topic.name) + 82,
+        width: textWidth(topic.name) + (map.isSmall ? 30 : 82),
         height: TOPIC_HEIGHT,
         publishers: topic.publishers,
       },
@@ -109,10 +91,9 @@ function plan() {
           id: `s:${it.name}@${topic.name}`,
           kind: 'service',
           name: it.name,
-          height: CARD.height + (isWaiting(it) ? TRAY_ROW : 0),
+          height: cardSize(it, map.isSmall).height,
         })),
     }));
-    map.isSmall = false;
     map.plan = stack(topics, map.width);
     return map.plan;
   }
@@ -130,7 +111,10 @@ export function mapView() {
   const { nodes, lines, width, height } = plan();
   const near = highlighted();
   const isFar = (id) => near && !near.has(id.split('@')[0]);
+  const classOf = (line) =>
+    `${colour(topicOf(line))}${isFar(line.from) || isFar(line.to) ? ' far' : ''}`;
   const stage = {
+    zoom: Math.max(ZOOM_MIN, Math.min(1, map.width / Math.ceil(width))),
     width: `${width}px`,
     height: `${height + 8}px`,
     'margin-left': `${Math.max(0, (map.width - width) / 2)}px`,
@@ -144,18 +128,41 @@ export function mapView() {
       h(
         'svg.lines',
         { width, height: height + 8, 'aria-hidden': 'true' },
-        lines.map((line) =>
-          h('path', {
-            key: `${line.from}>${line.to}`,
-            d: line.path,
-            class: `${colour(topicOf(line))}${isFar(line.from) || isFar(line.to) ? ' far' : ''}`,
-          }),
-        ),
+        lines.map((line) => h('path', { d: line.path, class: classOf(line) })),
+        lines.map((line) => h('polygon', { points: arrowhead(line.end), class: classOf(line) })),
       ),
       nodes.map((node) => nodeView(node, isFar(node.id))),
       h('canvas', { key: 'dots', 'aria-hidden': 'true' }),
     ),
   );
+}
+
+/** Every line ends towards the right. */
+const arrowhead = ({ x, y }) => `${x + 1},${y} ${x - 9},${y - 5} ${x - 9},${y + 5}`;
+
+/** The services that read most topics stand below the map, with the colours of their topics instead of lines. */
+export function catchAllsView() {
+  const near = map.plan && highlighted();
+  return selection().catchAlls.map((service) => {
+    const [id, topics, nAll] = [`s:${service.name}`, topicsOf(service), ownTopics().length];
+    const { width, height } = cardSize(service, map.isSmall);
+    const style = { width: `${width}px`, height: `${height}px` };
+    return h(
+      'div.catch-all',
+      { key: id },
+      serviceCard(service, { ...pointing(id), class: near && !near.has(id) ? 'far' : '', style }),
+      h(
+        'div',
+        h(
+          'p.soft',
+          topics.length === nAll
+            ? `reads all ${nAll} topics`
+            : `reads ${topics.length} of ${nAll} topics`,
+        ),
+        topics.slice(0, TOPICS_MAX).map((name) => h('i.dot', { class: colour(name), title: name })),
+      ),
+    );
+  });
 }
 
 export const topicOf = ({ from, to }) => (from.startsWith('t:') ? from : to).slice(2).split('@')[0];
@@ -175,19 +182,25 @@ function highlighted() {
   }
   if (!map.over) return null;
   const ends = map.plan.lines.map((line) => [line.from, line.to].map((id) => id.split('@')[0]));
+  for (const { name, topics } of selection().catchAlls)
+    ends.push(...topics.map((topic) => [`t:${topic}`, `s:${name}`]));
   return new Set([map.over, ...ends.filter((pair) => pair.includes(map.over)).flat()]);
 }
 
-function nodeView(node, isFar) {
-  const point = (id) => () => {
-    map.over = id;
+/** The handlers that highlight the neighbours of a part while the pointer is on it. */
+function pointing(id) {
+  const point = (over) => () => {
+    map.over = over;
     update();
   };
+  return { onmouseenter: point(id), onmouseleave: point(null) };
+}
+
+function nodeView(node, isFar) {
   const common = {
     key: node.id,
     class: isFar ? 'far' : '',
-    onmouseenter: point(node.id.split('@')[0]),
-    onmouseleave: point(null),
+    ...pointing(node.id.split('@')[0]),
     style: {
       left: `${node.x}px`,
       top: `${node.y}px`,
@@ -242,19 +255,17 @@ function serviceCard(service, common) {
       ...common,
       class: `${common.class} ${tone}${map.isSmall ? ' small' : ''}`,
       href: `#/services/${name}`,
-      title: `${rate(handled)} handled, ${rate(service.ignoredRate)} ignored`,
+      title: `${rate(handled)} handled, ${rate(service.skippedRate)} skipped, ${rate(service.ignoredRate)} ignored`,
     },
     h(
       'header',
       h('b', name),
-      map.isSmall && problem
-        ? null
-        : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled)),
+      map.isSmall ? null : h('span', isWaiting(service) ? `${short(lag)} pending` : rate(handled)),
     ),
     map.isSmall ? null : workersLine(service),
     !map.isSmall && isWaiting(service) ? trayView(service) : null,
     map.isSmall && !problem
-      ? null
+      ? h('p.soft', rate(handled))
       : h('p', status, dead && !map.isSmall ? h('span.soft', `${short(dead)} dead`) : null),
   );
 }
@@ -324,7 +335,7 @@ function trayView({ lag, main }) {
 }
 
 export function legend(eventsPerDot) {
-  const { nodes, topics } = state.tick;
+  const [{ nodes }, topics] = [state.tick, ownTopics()];
   const choose = (name) => () => {
     map.node = map.node === name ? null : name;
     update();
@@ -338,8 +349,8 @@ export function legend(eventsPerDot) {
     h(
       'span',
       map.isSmall
-        ? 'Lines are topics, boxes services.'
-        : 'Lines are topics, boxes services, squares workers.',
+        ? 'Lines are topics, and boxes are services.'
+        : 'Lines are topics, boxes are services, and squares are workers.',
     ),
     topics.length > TOPICS_MAX
       ? h(
@@ -365,6 +376,30 @@ export function legend(eventsPerDot) {
               node.state === 'up' ? '' : ' (down)',
             ),
           ),
+        )
+      : null,
+    hidingView(),
+  );
+}
+
+/** A button for each hidden service, and a menu that hides another one. */
+function hidingView() {
+  const visible = services().filter((service) => !isHidden(service));
+  const hide = ({ target }) => {
+    toggleHidden(target.value);
+    target.selectedIndex = 0;
+  };
+  const showButton = ({ name }) =>
+    h('button', { key: name, onclick: () => toggleHidden(name) }, `Show ${name}`);
+  return h(
+    'span.hiding',
+    services().filter(isHidden).map(showButton),
+    visible.length > 1
+      ? h(
+          'select',
+          { key: 'hide a service', 'aria-label': 'Hide a service', onchange: hide },
+          h('option', 'Hide a service…'),
+          visible.map(({ name }) => h('option', { key: name }, name)),
         )
       : null,
   );

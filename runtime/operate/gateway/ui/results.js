@@ -1,6 +1,7 @@
 // What a group did with an event, in the same words on all pages.
 
-import { duration } from './format.js';
+import { h } from './dom.js';
+import { duration, list } from './format.js';
 
 /** All results, from the one that needs most attention to the one that needs least. */
 const RESULTS = {
@@ -12,18 +13,23 @@ const RESULTS = {
   not_subscribed: { text: 'not subscribed' },
   unknown: {
     text: 'settled',
-    help: 'It is not known whether a handler finished the event: no successful attempt is remembered.',
+    help: 'It is not known whether a handler finished the event: the leader remembers only its newest 100,000 attempts.',
   },
-  skipped: { text: 'skipped', help: 'The handler ran and chose to skip the event.' },
-  ignored: { text: 'ignored', help: 'The service had no handler for this type.' },
+  skipped: {
+    text: 'skipped',
+    isPassive: true,
+    help: 'The handler ran and chose to skip the event.',
+  },
+  ignored: { text: 'ignored', isPassive: true, help: 'The service had no handler for this type.' },
   probably_ignored: {
     text: 'probably ignored',
+    isPassive: true,
     help: 'No attempt is remembered, and the service has no handler for this type now.',
   },
   handled: { text: 'handled' },
 };
 
-/** The result of an entry in the `groups` of a delivery history, as { name, text, tone, help }. */
+/** The result of an entry in the `groups` of a delivery history, as { name, text, tone, help, isPassive }. A passive group did nothing. */
 export function resultOf(group) {
   const name = group.settled_as ?? group.state;
   return { name, text: name, ...RESULTS[name] };
@@ -41,4 +47,31 @@ export function durationOrResult(group) {
   return done && group.settled_as === 'handled'
     ? duration(done.duration_us / 1000)
     : resultOf(group).text;
+}
+
+/** The result of a group as a sign and a text. */
+export function resultView(group, text = durationOrResult(group)) {
+  const { name, help } = resultOf(group);
+  return h('span.result', { class: name, title: help }, text);
+}
+
+export const isPassive = (group) => Boolean(resultOf(group).isPassive);
+
+/** For example "skipped by payment; ignored by basket and catalog". */
+export function passiveText(groups) {
+  const byResult = Map.groupBy(groups.toSorted(byAttention), (group) => resultOf(group).text);
+  const names = (alike) => list(new Set(alike.map((group) => group.service)));
+  return [...byResult].map(([text, alike]) => `${text} by ${names(alike)}`).join('; ');
+}
+
+/** Merges the groups of a broadcast service that settled the event alike. Each entry gets a `name`, and the number `n` of its groups. */
+export function merge(groups) {
+  const nameOf = (group) => (group.state === 'settled' ? group.service : group.group);
+  const merged = Map.groupBy(groups, (group) => `${nameOf(group)} ${resultOf(group).name}`);
+  return [...merged.values()].map((alike) => ({
+    ...alike[0],
+    name: nameOf(alike[0]),
+    n: alike.length,
+    attempt_history: alike.flatMap((group) => group.attempt_history),
+  }));
 }

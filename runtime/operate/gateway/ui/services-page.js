@@ -20,9 +20,19 @@ import {
 import { instancesView } from './instances-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
-import { colour, get, isInstance, runsOnlyInInstances, services, state, stateOf } from './store.js';
+import {
+  colour,
+  get,
+  isInstance,
+  isInternal,
+  runsOnlyInInstances,
+  services,
+  state,
+  stateOf,
+} from './store.js';
 
 const IGNORED_HELP = 'no handler for the type';
+const SKIPPED_HELP = 'by choice of a handler';
 
 export function servicesPage() {
   const order = { bad: 0, warn: 1, '': 2 };
@@ -46,6 +56,7 @@ export function servicesPage() {
               h('th', 'State'),
               h('th.wide-only', 'Workers'),
               h('th.number.wide-only', 'Handled'),
+              h('th.number.wide-only', { title: SKIPPED_HELP }, 'Skipped'),
               h('th.number.wide-only', { title: IGNORED_HELP }, 'Ignored'),
               h('th.number', 'Lag'),
               h('th.wide-only', 'Lag, last hour'),
@@ -60,8 +71,7 @@ export function servicesPage() {
       : h(
           'div.empty',
           h('b', 'No services yet.'),
-          'A program with one:',
-          h('code.command', 'Node::from_env()?.service(|| Welcome).run().await'),
+          'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or a client asks for events over HTTP.',
         ),
   );
 }
@@ -80,6 +90,7 @@ function row(service) {
     h('td', { class: tone }, stateOf(service)),
     h('td.wide-only', workersView(service)),
     h('td.number.wide-only', rate(service.rate)),
+    h('td.number.wide-only', service.skippedRate ? rate(service.skippedRate) : '–'),
     h('td.number.wide-only', service.ignoredRate ? rate(service.ignoredRate) : '–'),
     h('td.number', number(lag)),
     h('td.wide-only', lagChart(service)),
@@ -135,6 +146,7 @@ export function servicePage(name) {
     h(
       'dl.facts',
       fact('Handled', rate(service.rate)),
+      service.skippedRate ? fact('Skipped', rate(service.skippedRate), SKIPPED_HELP) : null,
       service.ignoredRate ? fact('Ignored', rate(service.ignoredRate), IGNORED_HELP) : null,
       fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''),
       fact('Retrying', number(service.retrying)),
@@ -242,13 +254,21 @@ function retryingView(service) {
 }
 
 function subscriptionsView(service) {
-  if (!service.topics.length) return null;
+  if (!service.topics.length && !service.patterns.length) return null;
   const all = service.groups.flatMap((group) =>
     group.subscriptions.map((subscription) => ({ ...subscription, group: group.name })),
   );
   return h(
     'section',
     h('h2', 'Subscriptions'),
+    service.patterns.length
+      ? h(
+          'p.soft.intro',
+          'It also subscribes to each new topic that matches ',
+          h('code', service.patterns.join(', ')),
+          '.',
+        )
+      : null,
     h(
       'table',
       h(
@@ -257,7 +277,7 @@ function subscriptionsView(service) {
           'tr',
           h('th', 'Topic'),
           service.isEverywhere ? h('th', 'Group') : null,
-          h('th.number.wide-only', 'First unsettled'),
+          h('th.number.wide-only', 'Next offset'),
           h('th.number', 'Lag'),
           h('th.number', 'Retrying'),
         ),
@@ -279,7 +299,7 @@ function subscriptionsView(service) {
                 'a',
                 { href: `#/topics/${it.topic}` },
                 h('i.dot', { class: colour(it.topic) }),
-                it.topic,
+                isInternal(it.topic) ? 'its own timers' : it.topic,
               ),
             ),
             service.isEverywhere ? h('td.soft', it.group) : null,

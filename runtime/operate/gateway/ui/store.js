@@ -1,6 +1,6 @@
 // What the page knows: the live stream, and responses of the node.
 
-import { sum } from './format.js';
+import { server, sum } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
 /** `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest message of the stream. */
@@ -31,15 +31,19 @@ const authorization = () => {
 export async function request(method, path, body) {
   const headers = { accept: 'application/json', ...authorization() };
   if (body !== undefined) headers['content-type'] = 'application/json';
-  const response = await fetch(path, {
+  const response = await fetch(server + path, {
     method,
     headers,
     body: body === undefined ? undefined : stringify(body),
   }).catch(() => {
     throw { detail: 'the node does not respond' };
   });
-  const json = parseResponse(await response.text());
   if (response.status === 401) lock();
+  if (!response.ok && !response.headers.get('content-type')?.includes('json'))
+    throw {
+      detail: `a proxy in front of the node has answered with the status ${response.status}`,
+    };
+  const json = parseResponse(await response.text());
   if (!response.ok) throw json;
   return json;
 }
@@ -96,8 +100,12 @@ async function listen() {
   const stopIfHidden = () => document.hidden && stopped.abort();
   document.addEventListener('visibilitychange', stopIfHidden);
   try {
-    const response = await fetch('/v1/live', { headers: authorization(), signal: stopped.signal });
-    if (response.status === 401) return lock();
+    const response = await fetch(`${server}/v1/live`, {
+      headers: authorization(),
+      signal: stopped.signal,
+    });
+    // The credential of a service gets 403.
+    if (response.status === 401 || response.status === 403) return lock();
     if (response.ok) await readTicks(response.body, onTick);
   } catch {
     /* The page shows that there is no connection. */
@@ -209,12 +217,14 @@ function describe(name, groups) {
     bridge,
     isEverywhere: groups.some((group) => group.node),
     topics: [...new Set(groups.flatMap((group) => group.subscriptions.map((it) => it.topic)))],
+    patterns: [...new Set(groups.flatMap((group) => group.patterns ?? []))],
     publishes: topics.filter((topic) => topic.publishers.includes(name)).map((topic) => topic.name),
     lag: total((it) => it.lag),
     retrying: total((it) => it.retrying),
     dead: total((it) => it.dead_letters),
     restarts: total((it) => it.restarts),
     rate: bridge ? bridge.copied_per_second : total((it) => it.handled_per_second),
+    skippedRate: total((it) => it.skipped_per_second),
     ignoredRate: total((it) => it.ignored_per_second),
     workers: total((it) => it.workers),
     oldest: Math.max(...of.map((it) => it.oldest_unsettled_ms)),
@@ -246,11 +256,16 @@ export const stateOf = (service) =>
 
 export const topicNamed = (name) => state.tick.topics.find((topic) => topic.name === name);
 
-/** Each topic keeps its colour on all pages. */
-export const colour = (name) =>
-  `t${
-    Math.max(
-      0,
-      state.tick.topics.findIndex((topic) => topic.name === name),
-    ) % 6
-  }`;
+/** Whether the topic belongs to tidings itself, as the topic of a service's timers does. */
+export const isInternal = (name) => name.startsWith('tidings.');
+
+/** The topics of the application. */
+export const ownTopics = () => state.tick.topics.filter((topic) => !isInternal(topic.name));
+
+const N_COLOURS = 12;
+
+/** Each topic keeps its colour on all pages. Internal topics are grey. */
+export function colour(name) {
+  const index = ownTopics().findIndex((topic) => topic.name === name);
+  return index < 0 ? 'internal' : `t${index % N_COLOURS}`;
+}

@@ -3,10 +3,29 @@
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPublish, openRetention } from './dialogs.js';
-import { brief, bytes, clock, count, eventLink, number, rate, short } from './format.js';
-import { clientName } from './map-view.js';
+import {
+  brief,
+  bytes,
+  clientName,
+  clock,
+  count,
+  eventLink,
+  number,
+  rate,
+  short,
+} from './format.js';
 import { payloadLine } from './payload.js';
-import { colour, get, request, services, state, stateOf, topicNamed, update } from './store.js';
+import {
+  colour,
+  get,
+  ownTopics,
+  request,
+  services,
+  state,
+  stateOf,
+  topicNamed,
+  update,
+} from './store.js';
 import { typesView } from './types-view.js';
 
 const PAGE = 40;
@@ -25,7 +44,7 @@ const view = {
 };
 
 export function topicsPage() {
-  const { topics } = state.tick;
+  const topics = ownTopics();
   const past = get('/v1/history', 60e3).value?.topics ?? {};
   const matching = topics.filter((topic) => topic.name.includes(view.filter.trim().toLowerCase()));
   const setFilter = (event) => {
@@ -206,8 +225,13 @@ function positionView(group, topic) {
 /** The newest events, a page of older ones, or what a search has found. */
 function eventsOf(topic) {
   if (view.found) return view.found;
-  if (view.before !== null)
-    return get(`/v1/topics/${topic.name}/events?before=${view.before}&limit=${PAGE}`).value;
+  if (topic.start === topic.end) return { events: [] };
+  if (view.before !== null) {
+    const { value, error } = get(
+      `/v1/topics/${topic.name}/events?before=${view.before}&limit=${PAGE}`,
+    );
+    return error ? { events: [], problem: error } : value;
+  }
   if (!view.isPaused && view.pageAt !== topic.end) {
     view.pageAt = topic.end;
     request('GET', `/v1/topics/${topic.name}/events?before=${topic.end}&limit=${PAGE}`).then(
@@ -215,7 +239,11 @@ function eventsOf(topic) {
         if (view.topic === topic.name) view.page = page;
         update();
       },
-      () => {},
+      (problem) => {
+        // The next tick asks again.
+        if (view.topic === topic.name)
+          Object.assign(view, { page: { events: [], ...view.page, problem }, pageAt: 0 });
+      },
     );
   }
   return view.page;
@@ -239,6 +267,16 @@ const browse = (before) => () => {
   Object.assign(view, { before, found: null, search: '', isPaused: false, pageAt: 0 });
   update();
 };
+
+/** Why the list of events is empty. */
+function withoutEvents(topic, page) {
+  if (view.isSearching) return 'Searching…';
+  if (!page) return 'Loading…';
+  if (page.problem) return page.problem.detail;
+  if (topic.broker) return `The broker at ${topic.broker} stores the events of this topic.`;
+  if (view.found) return 'No event matches.';
+  return topic.end ? 'Retention has deleted these events.' : 'This topic has no events yet.';
+}
 
 function eventsView(topic) {
   const page = eventsOf(topic);
@@ -318,12 +356,7 @@ function eventsView(topic) {
             ),
           ),
         )
-      : h(
-          'p.soft',
-          view.isSearching
-            ? 'Searching…'
-            : (view.found?.problem?.detail ?? (page ? 'No events.' : 'Loading…')),
-        ),
+      : h('p.soft', withoutEvents(topic, page)),
     view.found && view.found.searched_to > topic.start
       ? h(
           'div.actions',

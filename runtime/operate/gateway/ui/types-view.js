@@ -1,9 +1,8 @@
 // The event types of a topic: their publishers, their consumers and their schemas.
 
 import { h } from './dom.js';
-import { command, quote } from './format.js';
+import { clientName, command, quote } from './format.js';
 import { indent, stringify } from './json.js';
-import { clientName } from './map-view.js';
 import { get } from './store.js';
 
 const TYPES_MAX = 200;

@@ -1,0 +1,126 @@
+// The chain of an event: the events and timers that have led to it, and all that they have led to.
+//
+// The longest story runs straight down, and side effects branch off. So a saga of twenty steps still fits a phone.
+
+import { h } from './dom.js';
+import { clock, duration, eventLink, printable, until } from './format.js';
+import {
+  byAttention,
+  durationOrResult,
+  isPassive,
+  merge,
+  passiveText,
+  resultView,
+} from './results.js';
+import { colour, get, state, topicNamed } from './store.js';
+
+/** For so many milliseconds after an event, its consequences are expected at any moment. */
+const RECENT_MS = 10e3;
+
+/** The chain of a delivery history, as { value, error }. The node searches its log for it, so it is asked seldom. */
+export function chainOf({ topic, event }) {
+  const path = topicNamed(topic)?.broker
+    ? `/v1/chain?id=${encodeURIComponent(event.id)}`
+    : `/v1/chain?topic=${topic}&offset=${event.offset}`;
+  const { value } = get(path);
+  const canGrow = (step) =>
+    step.pending_timers ||
+    step.groups.some((group) => group.state !== 'settled') ||
+    state.tick.time_ms - Date.parse(step.stored_at) < RECENT_MS;
+  if (value && !value.events.some(canGrow)) return get(path, 60e3);
+  return get(path, value?.gaps.length ? 15e3 : 2000);
+}
+
+export const stepName = (step) => (step.timer ? `timer ${printable(step.timer)}` : step.type);
+
+/** A position needs no search, but a topic at a broker has no offsets here. */
+export const stepLink = (step) =>
+  topicNamed(step.topic)?.broker ? eventLink(step) : `#/at/${step.topic}/${step.offset}`;
+
+/** Draws the result of `chainOf`, and marks its step `current`. */
+export function chainView({ value: chain, error }, current) {
+  const section = (...parts) => h('section.chain', h('h2', 'Chain of events'), parts);
+  if (!chain) return section(h('p.soft', error?.detail ?? 'Searching…'));
+  const { events, gaps } = chain;
+  if (events.length === 1 && !events[0].pending_timers && !gaps.length)
+    return section(h('p.soft', 'No event has led to this event, and none has followed from it.'));
+  const roots = events.filter((step) => !step.cause);
+  return section(
+    roots.map((root) => h('ol', storyOf(treeOf(root, events, current)))),
+    gaps.map((gap) => h('p.soft', `The chain may be incomplete: ${gap}.`)),
+  );
+}
+
+/** A step with all that follows from it. Its `next` steps are ordered by the length of their stories. */
+function treeOf(step, events, current) {
+  const consequences = events.filter((other) => events[other.cause?.index] === step);
+  const pending = (timer) => ({ view: pendingView(timer), isTimer: true, next: [], length: 1 });
+  const next = [
+    ...consequences.map((other) => treeOf(other, events, current)),
+    ...(step.pending_timers ?? []).map(pending),
+  ].toSorted((a, b) => a.length - b.length);
+  const length = 1 + (next.at(-1)?.length ?? 0);
+  return { view: stepView(step, step === current), isTimer: Boolean(step.timer), next, length };
+}
+
+/** The items of one list: a step with its branches, and then the rest of its longest story. */
+function storyOf({ view, next }) {
+  const [branches, longest] = [next.slice(0, -1), next.at(-1)];
+  const item = h(
+    'li',
+    { class: longest?.isTimer ? 'waits' : '' },
+    view,
+    branches.map((branch) => h('ol', storyOf(branch))),
+  );
+  return [item, ...(longest ? storyOf(longest) : [])];
+}
+
+function stepView(step, isCurrent) {
+  const { cause, groups } = step;
+  const passive = groups.filter(isPassive);
+  const active = merge(groups.filter((group) => !isPassive(group))).toSorted(byAttention);
+  return h(
+    'div.step',
+    { class: colour(step.topic), 'aria-current': isCurrent ? 'step' : null },
+    h('i', { class: step.timer ? 'timer' : '' }),
+    h('header', h('a', { href: stepLink(step) }, stepName(step)), h('span.soft', originOf(step))),
+    h(
+      'time.soft',
+      { title: step.stored_at },
+      cause ? `+${delay(cause.after_ms)}` : clock(step.stored_at),
+    ),
+    h(
+      'div.handlers',
+      active.map((group) => resultView(group, [h('b', group.name), ` ${durationOrResult(group)}`])),
+      passive.length
+        ? h(
+            'span.soft',
+            { title: passiveText(passive) },
+            active.length ? `no work for ${passive.length} more` : passiveText(passive),
+          )
+        : null,
+      groups.length ? null : h('span.soft', 'no subscribers'),
+    ),
+  );
+}
+
+/** The log knows only whole milliseconds. */
+const delay = (ms) => (ms < 10 ? `${ms} ms` : duration(ms));
+
+function originOf({ timer, topic, cause, published_by: client }) {
+  if (timer) return cause ? `set by ${cause.group}` : '';
+  const publisher = client ?? cause?.group;
+  return publisher ? `from ${publisher}, in ${topic}` : `in ${topic}`;
+}
+
+const pendingView = ({ group, name, due_at: due }) =>
+  h(
+    'div.step.internal',
+    h('i.timer'),
+    h(
+      'header',
+      h('span', `timer ${printable(name)}`),
+      h('span.soft', `set by ${group}, not fired yet`),
+    ),
+    h('time.soft', { title: due }, until(due)),
+  );
