@@ -20,7 +20,8 @@ const ASK_GRACE_MS = 1_000;
 /** How long a node waits for the event in `after`. */
 const STATE_WAIT_MS = 3_000;
 /** Each request takes a connection, and a node has only so many for one client. */
-const REQUESTS_MAX = 128;
+const PUBLISHES_MAX = 128;
+const WAITS_MAX = 512;
 
 const NO_SUCH_TOPIC = "T0122";
 const NOT_FOUND = "T0301";
@@ -84,9 +85,9 @@ interface Publication {
 export class Client {
   protected readonly transport: Transport;
   readonly #registry: Registry;
-  readonly #publishes = new Permits(REQUESTS_MAX);
+  readonly #publishes = new Permits(PUBLISHES_MAX);
   /** Apart from the publishes, because the handler that is waited for may have to publish. */
-  readonly #waits = new Permits(REQUESTS_MAX);
+  readonly #waits = new Permits(WAITS_MAX);
 
   constructor(options: ClientOptions = {}) {
     this.transport = new Transport(new Settings(options));
@@ -281,7 +282,7 @@ export class Client {
   #send<T>(request: Request, deadline: number): Promise<T> {
     return (request.waitMs ? this.#waits : this.#publishes).with(() => {
       if (monotonicMs() < deadline) return this.transport.send<T>(request, deadline);
-      const detail = `the timeout has passed before the request was sent; a client sends ${REQUESTS_MAX} at once`;
+      const detail = `the timeout has passed before the request was sent; a client sends ${PUBLISHES_MAX} publishes and ${WAITS_MAX} asks at once`;
       throw new RequestError({ detail, retry: "same" });
     });
   }

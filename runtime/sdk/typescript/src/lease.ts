@@ -9,7 +9,7 @@ import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from
 import type { Registry } from "./registry.js";
 import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
-import { PATIENCE_MS, type Transport } from "./transport.js";
+import { type Cursor, PATIENCE_MS, type Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
 const HEARTBEAT_MS = 1_000;
@@ -27,6 +27,8 @@ export class Lease implements RunOwner {
   readonly #lengthMs: number;
   readonly #runs: Run[];
   readonly #slot: Slot;
+  /** If the node with this lease is down, its reports fail at healthy nodes too. */
+  readonly #cursor: Cursor;
   /** The outcomes that the node has not confirmed yet. */
   readonly #queue: Finished[] = [];
   readonly #refusedKeys = new Set<string>();
@@ -46,6 +48,7 @@ export class Lease implements RunOwner {
     this.#lengthMs = response.expires_in_ms!;
     this.#nUnfinished = response.events.length;
     this.#slot = host.watchdog.watch(this.#path, requestedAt);
+    this.#cursor = host.transport.forkCursor();
     const runs = Map.groupBy(response.events, (event) => event.run);
     this.#runs = Array.from(runs.values(), (events) => new Run(host, this, events));
   }
@@ -119,7 +122,10 @@ export class Lease implements RunOwner {
       this.#reportedAt = monotonicMs();
       try {
         const request = { method: "POST", path: this.#path, body } as const;
-        this.#accepted(outcomes.length, await transport.sendOnce(request, PATIENCE_MS));
+        this.#accepted(
+          outcomes.length,
+          await transport.sendOnce(request, PATIENCE_MS, this.#cursor),
+        );
         nFailures = 0;
       } catch (error) {
         if (error instanceof RequestError && !error.isTransient)

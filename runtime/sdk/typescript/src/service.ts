@@ -10,6 +10,7 @@ import type { Input, Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
 
 type Awaitable<T> = T | PromiseLike<T>;
+type Without<Names extends string> = { [Name in Names]?: never };
 type IfStateful<State, Then, Else> = [State] extends [never] ? Else : Then;
 type CxOf<State, Resources> = IfStateful<State, StateCx<State, Resources>, Cx<Resources>>;
 
@@ -157,36 +158,28 @@ export class Service<State = never, Resources = {}> implements AnyService {
 }
 
 /**
- * Declares a service. All processes with the same `group` share its events.
+ * Declares a service. All processes with the same `group` share its events. With `state` and `initial`, it
+ * keeps a state for each key, which each event changes exactly once.
  *
  * ```ts
  * const welcome = service("welcome").on(SignedUp, (user) => sendMail(user.email));
- * ```
- */
-export function service(group: string, options?: StatelessOptions & { state?: never }): Service;
-/**
- * Declares a service with a state for each key. Each event changes that state exactly once.
  *
- * ```ts
  * const views = service("views", { state: z.int(), initial: () => 0 }).on(Viewed, (_, cx) => {
  *   cx.state += 1;
  * });
  * ```
  */
-export function service<S extends Schema>(
+export function service<S extends Schema = never>(
   group: string,
-  options: ServiceOptions & StateOptions<S>,
-): Service<Output<S>>;
-export function service(
-  group: string,
-  options: StatelessOptions & Partial<StateOptions> = {},
-): AnyService {
+  options:
+    | (ServiceOptions & StateOptions<S> & Without<"broadcast" | "batch">)
+    | (StatelessOptions & Without<keyof StateOptions>) = {},
+): Service<NoInfer<Output<S>>> {
   if (!options.state !== !options.initial) {
     throw new PlanError(`service ${group}: state and initial must be given together`);
   }
-  return new Service(
-    new Plan(group, options, options.state && new StateCodec(options as StateOptions)),
-  );
+  const codec = options.state && new StateCodec(options as StateOptions);
+  return new Service(new Plan(group, options, codec));
 }
 
 function untyped(handle: unknown, options: Policy & { onDeadLetter?: unknown }): NewHandler {

@@ -1,7 +1,7 @@
 // The settings of a client, from its options and the environment.
 
 import { readFileSync } from "node:fs";
-import { parse } from "node:path";
+import { basename, parse } from "node:path";
 import { type Logger, defaultLogger } from "./log.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 
@@ -18,7 +18,7 @@ export interface ClientOptions {
   caFile?: string | undefined;
   /** How long a call may take with all its repeats. Default: `TIDINGS_CLIENT__TIMEOUT`, or 10 s. */
   timeout?: Duration | undefined;
-  /** The name of this program for operators. Default: the name of its main file. */
+  /** The name of this program for operators. Default: the name of its main file, or for `index.js` of its package. */
   program?: string | undefined;
   /** Default: lines on standard error, as `TIDINGS_LOG__LEVEL` and `TIDINGS_LOG__FORMAT` say. */
   logger?: Logger | undefined;
@@ -42,7 +42,7 @@ export class Settings {
     const caFile = options.caFile ?? env.TIDINGS_CLIENT__CA_FILE;
     this.ca = caFile ? readFileSync(caFile, "utf8") : undefined;
     this.timeoutMs = millis(options.timeout ?? (env.TIDINGS_CLIENT__TIMEOUT || "10s"));
-    this.program = options.program ?? parse(process.argv[1] ?? "node").name;
+    this.program = options.program ?? programName();
     this.logger = options.logger ?? defaultLogger();
     const token =
       options.token ?? (env.TIDINGS_CLIENT__TOKEN || env.TIDINGS_CREDENTIAL || undefined);
@@ -69,10 +69,17 @@ export class Settings {
   #headersWith(token: string | undefined): Record<string, string> {
     return {
       "content-type": "application/json",
-      "user-agent": `${this.program.replace(/[^\w.-]/g, "_")} tidings-typescript/${VERSION}`,
+      "user-agent": `${this.program.replace(/[^\w.-]/g, "_").slice(0, 64)} tidings-typescript/${VERSION}`,
       ...(token && { authorization: `Bearer ${token.trim()}` }),
     };
   }
+}
+
+/** Many programs have a main file with the same name, so their package or working directory tells them apart. */
+function programName(): string {
+  const { name } = parse(process.argv[1] ?? "node");
+  if (!["index", "main", "app", "server"].includes(name)) return name;
+  return basename(process.env.npm_package_name ?? process.cwd()) || name;
 }
 
 function checkedUrl(text: string): string {

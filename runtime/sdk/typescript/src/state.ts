@@ -8,12 +8,19 @@ import { type Output, type Schema, decode, encodeOutput } from "./schema.js";
 
 const STATE_BYTES_MAX = 256 * 1024;
 
+/**
+ * Always `never`. TypeScript checks `() => ({ status: "new" })` before it knows the schema, and would widen
+ * `"new"` to `string` unless some branch of the expected type has literals.
+ */
+type KeepLiterals<S> = S extends Schema ? never : Literals;
+type Literals = "" | 0 | boolean | [] | Literals[] | { [name: string]: Literals };
+
 /** The options that make a service stateful. */
 export interface StateOptions<S extends Schema = Schema> {
   /** The schema of the state of one key, which may take 256 KiB as JSON. */
   state: S;
   /** The state of a new key. It is stored once a handler changes it. */
-  initial: () => NoInfer<Output<S>>;
+  initial: () => NoInfer<Output<S>> | KeepLiterals<S>;
   /** Raise it whenever the schema changes: a process never gets a key with a newer version. Default: 1. */
   version?: number;
   /**

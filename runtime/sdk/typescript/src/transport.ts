@@ -27,6 +27,11 @@ export interface Request {
   signal?: AbortSignal | undefined;
 }
 
+/** The node that gets the next request. */
+export interface Cursor {
+  index: number;
+}
+
 interface Server {
   url: string;
   pathPrefix: string;
@@ -36,7 +41,7 @@ interface Server {
 export class Transport {
   readonly #servers: Server[];
   readonly #warnings = new Set<string>();
-  #current = 0;
+  readonly #cursor: Cursor = { index: 0 };
 
   constructor(readonly settings: Settings) {
     this.#servers = settings.urls.map((url) => {
@@ -84,9 +89,14 @@ export class Transport {
     return nBeyond > 0 ? pauseMs : 0;
   }
 
+  /** A cursor for requests whose failures must not move other requests to the next node. */
+  forkCursor(): Cursor {
+    return { ...this.#cursor };
+  }
+
   /** Sends a request to the current node. If that node fails, later requests go to the next one. */
-  async sendOnce<T>(request: Request, timeoutMs: number): Promise<T> {
-    const index = this.#current;
+  async sendOnce<T>(request: Request, timeoutMs: number, cursor = this.#cursor): Promise<T> {
+    const { index } = cursor;
     try {
       return (await exchange(
         this.#servers[index]!,
@@ -95,8 +105,8 @@ export class Transport {
         timeoutMs,
       )) as T;
     } catch (error) {
-      if (index === this.#current && isFaultOfNode(error) && !request.signal?.aborted) {
-        this.#current = (index + 1) % this.#servers.length;
+      if (index === cursor.index && isFaultOfNode(error) && !request.signal?.aborted) {
+        cursor.index = (index + 1) % this.#servers.length;
       }
       throw error;
     }
