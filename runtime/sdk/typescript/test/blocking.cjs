@@ -1,0 +1,13 @@
+// A program in CommonJS whose handler blocks the event loop until standard input ends.
+
+const { readFileSync } = require("node:fs");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { run, service } = require("tidings");
+
+run(
+  service("counter").onAny("counts", async () => {
+    readFileSync(0);
+    // Gives the library the chance to take the lease for expired.
+    await sleep(50);
+  }),
+);

@@ -1,0 +1,253 @@
+// The library keeps its promises while nodes, proxies and handlers fail.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { type TestContext, suite, test } from "node:test";
+import { Client, type Cx, Fatal, RequestError, service } from "tidings";
+import manifest from "../package.json" with { type: "json" };
+import { ScriptedNode, add, problem } from "./scripted-node.mts";
+import { Add, Noted, until } from "./support.mts";
+
+const idle = () => service("counter").on(Add, () => {});
+
+/** A service whose handler waits for its signal, and records the reason. */
+function waiting(reasons: string[], timeout = 60_000) {
+  return service("counter", { timeout }).on(Add, async (_, { signal }) => {
+    reasons.push("started");
+    await once(signal, "abort");
+    reasons.push(signal.reason.name);
+  });
+}
+
+function folder(t: TestContext): string {
+  const path = mkdtempSync(`${tmpdir()}/tidings-`);
+  t.after(() => rmSync(path, { recursive: true }));
+  return path;
+}
+
+function startBlocking(t: TestContext, node: ScriptedNode, variables: object = {}) {
+  const env = { TIDINGS_CLIENT__SERVER: node.url, TIDINGS_LOG__LEVEL: "error", ...variables };
+  const child = spawn(process.execPath, [`${import.meta.dirname}/blocking.cjs`], {
+    env,
+    stdio: ["pipe", "ignore", "inherit"],
+  });
+  t.after(() => child.kill("SIGKILL"));
+  return child;
+}
+
+suite("faults", { concurrency: true }, () => {
+  test("a publish and a service pass a node that hangs and a proxy's 502", async (t) => {
+    const [hanging, proxy, node] = await Promise.all([
+      ScriptedNode.listen(t),
+      ScriptedNode.listen(t),
+      ScriptedNode.listen(t),
+    ]);
+    hanging.intercept = () => "hang";
+    proxy.intercept = () => [502, "<h1>Bad Gateway</h1>"];
+    const server = [hanging.url, proxy.url, `${node.url}/prefix/`];
+    const instance = node.start(idle(), { server, program: "shop", timeout: "1m" });
+    const { id } = await instance.client.publishRaw("notes", { type: "noted.v1", data: "a" });
+    for (const { requests } of [hanging, proxy, node])
+      assert.ok(requests.some(({ body }) => body.id === id));
+    await instance.whenReady();
+    assert.ok(node.requests.every(({ path }) => path.startsWith("/prefix/v1/")));
+    assert.equal(
+      node.requests[0]?.headers["user-agent"],
+      `shop tidings-typescript/${manifest.version}`,
+    );
+  });
+
+  test("a publish that may be stored says so, whatever its last answer was", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.intercept = () => (node.requests.length === 1 ? [504, ""] : problem(403, "forbidden"));
+    const published = new Client({ server: node.url }).publishRaw("notes", {
+      type: "noted.v1",
+      id: "a",
+      data: 1,
+    });
+    await assert.rejects(published, { status: 403, retry: "unknown", eventIds: ["a"] });
+  });
+
+  test("an outage makes an instance unready, and a revoked credential stops it", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const instance = node.start(idle());
+    await instance.whenReady();
+    node.intercept = () => problem(503, "no leader");
+    await until(() => !instance.ready());
+    node.intercept = () => false;
+    await until(() => instance.ready());
+    node.intercept = () => problem(401, "revoked");
+    await assert.rejects(instance.whenStopped(), RequestError);
+  });
+
+  test("a slow handler gives the rest of its run back, and a 410 cancels it", async (t) => {
+    const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
+    node.grant(add("a", 1), add("b", 1));
+    node.start(waiting(reasons));
+    await until(() => node.outcomes[1]?.outcome === "release");
+    node.intercept = ({ body }) => body.outcomes && problem(410, "ended");
+    await until(() => reasons.length === 2);
+    assert.deepEqual(reasons, ["started", "AbortError"]);
+  });
+
+  test("a handler is cancelled when no node confirms its lease", async (t) => {
+    const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
+    node.leaseMs = 5_000;
+    node.intercept = ({ body }) => body.outcomes && "hang";
+    await node.start(waiting(reasons)).whenReady();
+    node.grant(add("a", 1));
+    await until(() => reasons.includes("AbortError"));
+  });
+
+  test("a lease that may have expired on its way is not started", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.leaseMs = 2_000;
+    node.grant(add("a", 1));
+    node.start(idle());
+    assert.deepEqual(await node.settled(), ["release"]);
+  });
+
+  test("a timeout fails the attempt, although the handler then returns", async (t) => {
+    const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
+    node.grant(add("a", 1), add("a", 2));
+    node.start(waiting(reasons, 1));
+    assert.deepEqual(await node.settled(), ["timeout", "release"]);
+    assert.deepEqual(reasons, ["started", "TimeoutError"]);
+  });
+
+  test("a rejected report fails only the event that is to blame", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.intercept = ({ body }) =>
+      body.outcomes?.some(({ reply }: { reply: number }) => reply === 13) &&
+      problem(413, "too large");
+    node.grant(add("a", 1), add("a", 13), add("a", 1), add("b", 1));
+    node.start(
+      service("counter").onBatch(Add, (items) => items.forEach((item) => item.reply(item.data.by))),
+    );
+    assert.deepEqual(await node.settled(), ["ack", "retry", "release", "ack"]);
+    assert.equal(node.outcomes[1].error, "too large");
+  });
+
+  test("a failure in a batch holds up only its key, and a failed batch blames no event", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.grant(add("a", "x"), add("a", 0), add("b", -1), add("b", 1), add("c", 1));
+    node.grant(add("d", 0), add("e", 1));
+    node.start(
+      service("counter").onBatch(Add, (items) => {
+        if (items.some((item) => item.data.by === 0)) throw new Fatal("zero");
+        items.find((item) => item.data.by < 0)?.fail(new Fatal("negative"));
+      }),
+    );
+    assert.deepEqual(await node.settled(), [
+      "undecodable",
+      "release",
+      "dead_letter",
+      "release",
+      "ack",
+      "retry",
+      "retry",
+    ]);
+  });
+
+  test("an emit after the handler has returned is logged", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const leaked = Promise.withResolvers<Cx>();
+    node.grant(add("a", 1));
+    node.start(service("counter").on(Add, (_, cx) => leaked.resolve(cx)));
+    (await leaked.promise).emit(Noted, "late");
+    assert.match(node.logger.text, /is an await missing/);
+  });
+
+  test("resources and tasks restart, and end after the last handler", async (t) => {
+    const [node, steps] = [await ScriptedNode.listen(t), [] as string[]];
+    const failOnce = (step: string) => assert.ok(steps.push(step) && steps.at(-2) === step);
+    const counter = service("counter")
+      .resource(
+        "pool",
+        () => failOnce("open"),
+        () => steps.push("close"),
+      )
+      .task("poll", async ({ signal }) => {
+        failOnce("task");
+        node.grant(add("a", 1));
+        await once(signal, "abort");
+        steps.push("task ends");
+      })
+      .on(Add, async () => {
+        void instance.stop();
+        await until(() => node.requests.some(({ body }) => body.state === "draining"));
+        steps.push("handled");
+      });
+    const instance = node.start(counter);
+    await instance.whenStopped();
+    assert.deepEqual(steps, ["open", "open", "task", "task", "handled", "task ends", "close"]);
+    assert.deepEqual(
+      [node.outcomes[0].outcome, node.requests.at(-1)?.body],
+      ["ack", { state: "stopped" }],
+    );
+  });
+
+  test("a resource that keeps failing escalates", async (t) => {
+    const counter = service("counter", { escalateAfter: 1 })
+      .resource("pool", () => assert.fail())
+      .on(Add, () => {});
+    await assert.rejects(
+      (await ScriptedNode.listen(t)).start(counter).whenReady(),
+      /pool of counter keeps failing/,
+    );
+  });
+
+  test("a stop cancels a handler after the drain timeout", async (t) => {
+    const [node, reasons] = [await ScriptedNode.listen(t), [] as string[]];
+    node.grant(add("a", 1));
+    const instance = node.start(waiting(reasons), { drainTimeout: 1 });
+    await until(() => reasons.length > 0);
+    await instance.stop();
+    assert.deepEqual([reasons, node.outcomes], [["started", "AbortError"], []]);
+  });
+
+  test("a handler that blocks the event loop keeps its lease", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.leaseMs = 5_000;
+    const child = startBlocking(t, node, { TIDINGS_CREDENTIAL: "secret" });
+    await until(() => node.requests.length > 1);
+    node.grant(add("a", 1));
+    await until(() => node.requests.filter(({ body }) => body.outcomes).length > 5);
+    child.stdin.end();
+    assert.deepEqual(await node.settled(), ["ack"]);
+    assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));
+  });
+
+  test("a program writes its journal, follows its credential file, and ends on SIGTERM", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const [socket, credential] = [`${folder(t)}/journal`, `${folder(t)}/credential`];
+    let journal = "";
+    const reader = createServer((stream) =>
+      stream.on("data", (lines) => (journal += lines)),
+    ).listen(socket);
+    t.after(() => reader.close());
+    writeFileSync(credential, "old\n");
+    node.grant(add("a", 1));
+    const child = startBlocking(t, node, {
+      TIDINGS_LOG__HANDLERS: socket,
+      TIDINGS_CREDENTIAL_FILE: credential,
+    });
+    await until(() => journal.includes("start"));
+    writeFileSync(credential, "new\n");
+    child.stdin.end();
+    await until(
+      () =>
+        journal.includes("done") && node.requests.at(-1)?.headers.authorization === "Bearer new",
+    );
+    assert.match(
+      journal,
+      /^handler counter counts \*\nstart \d+ counter 0 counts 0 e0 1 1\nend \d+ counter 0 counts 0 done\n$/,
+    );
+    child.kill("SIGTERM");
+    assert.deepEqual(await once(child, "exit"), [0, null]);
+  });
+});

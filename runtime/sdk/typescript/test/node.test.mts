@@ -1,0 +1,238 @@
+// Services on the real binary. The tests share one node, and each has its own topics and groups.
+
+import assert from "node:assert/strict";
+import { after, test } from "node:test";
+import { trace } from "@opentelemetry/api";
+import {
+  InMemorySpanExporter,
+  NodeTracerProvider,
+  SimpleSpanProcessor,
+} from "@opentelemetry/sdk-trace-node";
+import { type } from "arktype";
+import { Fatal, RetryIn, Skip, event, service } from "tidings";
+import { testNode } from "tidings/testing";
+import * as v from "valibot";
+import { z } from "zod";
+import { Add, COUNT, Noted, recordingLogger, until } from "./support.mts";
+
+const logger = recordingLogger();
+const node = await testNode({ logger });
+after(() => node.stop());
+
+const adds = (key: string, ...amounts: number[]) => amounts.map((by) => ({ key, by }));
+
+test("only a handler that succeeds changes the state, also within a run", async () => {
+  const Own = Add.in("lists");
+  const lists = service("lists", { state: z.array(z.number()), initial: () => [] }).on(
+    Own,
+    ({ by }, cx) => {
+      cx.state.push(by === 60 ? NaN : by);
+      if (by === 20) cx.deleteState();
+      if (by === 30) throw new Skip("skipped");
+      if (by === 40) throw new Fatal("fatal");
+      if (by === 50 && cx.attempt === 1) throw new RetryIn("1m");
+    },
+  );
+  const all = [...Array(100).keys()];
+  const published = await node.publishAll(Own, adds("a +/", ...all));
+  assert.deepEqual(
+    published.map(({ offset }) => offset),
+    all,
+  );
+  await node.start(lists);
+  assert.equal((await node.state(lists, "a +/"))?.at(-1), 49);
+  await node.advance("2m");
+  assert.deepEqual(
+    await node.state(lists, "a +/", { after: published[99]! }),
+    all.filter((by) => by > 20 && ![30, 40, 60].includes(by)),
+  );
+  assert.match((await node.deadLetters(lists))[1]!.message, /state\.\d+: JSON has no NaN/);
+  assert.equal(await node.state(lists, "b"), undefined);
+  await assert.rejects(node.state("misspelled", "b"), { status: 404 });
+});
+
+test("an ask gets its own reply, or learns why there is none", async () => {
+  await node.start(
+    service("counter", COUNT).on(Add, async ({ by }, cx) => {
+      if (by < 0) throw new Fatal("negative");
+      if (by === 7 && cx.attempt === 1) throw new RetryIn("1h");
+      return (cx.state += by);
+    }),
+  );
+  const ask = (by: number, id: string, timeout?: number) =>
+    node.ask("counter", Add, { key: "a", by }, { id, timeout });
+  assert.deepEqual([await ask(1, "x"), await ask(1, "y"), await ask(1, "x")], [1, 2, 1]);
+  await assert.rejects(ask(-1, "dead"), { outcome: "dead_letter", message: /negative/ });
+  await assert.rejects(ask(7, "slow", 500), { outcome: "pending", eventId: "slow" });
+});
+
+test("timers, delays and the expiry follow the clock of the node", async () => {
+  const [Own, Note] = [Add.in("timed"), Noted.in("timed-notes")];
+  const timed = service("timed", COUNT)
+    .on(Own, (_, cx) => {
+      cx.state = cx.now().getTime();
+      cx.setTimer("first", "1h");
+      cx.setTimer("cancelled", "2h");
+      cx.setTimer("other", "3h");
+      cx.expireIn("5h");
+    })
+    .onTimer("first", (cx) => cx.cancelTimer("cancelled"))
+    .onTimer("*", (cx, { name }) =>
+      cx.emit(Note, `${name} ${Math.round((+cx.now() - cx.state) / 3.6e6)}`, { delay: "1h" }),
+    );
+  await node.start(timed);
+  await node.schedule(Own, { key: "a", by: 1 }, { delay: "1h" });
+  await node.advance("4.5h");
+  assert.deepEqual(await node.published(Note), []);
+  await node.advance("2h");
+  assert.deepEqual(
+    [await node.published(Note), await node.state(timed, "a")],
+    [["other 3"], undefined],
+  );
+});
+
+test("a new version upgrades the state, to a date and a large integer", async () => {
+  const Own = Add.in("versions");
+  const old = await node.start(
+    service("versions", COUNT).on(Own, ({ by }, cx) => (cx.state += by)),
+  );
+  await node.ask("versions", Own, { key: "a", by: 5 });
+  await old.stop();
+  const next = service("versions", {
+    state: z.object({ sum: z.coerce.bigint(), at: z.coerce.date() }),
+    initial: () => ({ sum: 0n, at: new Date(0) }),
+    version: 2,
+    upgrade: (version, json) => ({ sum: z.coerce.bigint().parse(json), at: new Date(version) }),
+  }).on(Own, (_, cx) => {
+    cx.state.sum += 2n ** 60n;
+  });
+  await node.start(next);
+  await node.publishAll(Own, adds("a", 1, 1));
+  assert.deepEqual(await node.state(next, "a"), { sum: 2n ** 61n + 5n, at: new Date(1) });
+});
+
+test("a wrong field is refused by a registered schema, or else named in a dead letter", async () => {
+  const Ark = event({
+    topic: "ark",
+    type: "a.v1",
+    key: null,
+    data: type({ n: "number", "at?": "string.date.iso.parse" }),
+  });
+  const Vali = event({ topic: "vali", type: "v.v1", key: null, data: v.object({ n: v.number() }) });
+  await node.start(
+    service("strict")
+      .on(Ark, () => {})
+      .on(Vali, () => {}),
+  );
+  await assert.rejects(node.publishRaw("ark", { type: "a.v1", data: { n: "x" } }), {
+    code: "T0129",
+  });
+  await node.publishRaw("vali", { type: "v.v1", data: { n: 2n ** 53n + 1n } });
+  const [dead] = await node.deadLetters("strict");
+  assert.match(`${dead?.reason} ${dead?.message}`, /^undecodable .*data\.n: .*9007199254740993/);
+});
+
+test("a hook sees each attempt, and a reaction follows the last one", async () => {
+  const [Own, Note, attempts] = [Add.in("failing"), Noted.in("failing-notes"), [] as number[]];
+  const failing = service("failing", { ...COUNT, retry: { attempts: 3 } })
+    .around((cx, next) => next().finally(() => attempts.push(cx.attempt)))
+    .on(Own, () => assert.fail("down"), {
+      onDeadLetter: (_, { reason, error }, cx) => cx.emit(Note, `${reason}: ${error}`),
+    });
+  await node.start(failing);
+  await node.publish(Own, { key: "a", by: 1 });
+  await node.advance("1m");
+  assert.deepEqual(
+    [attempts, await node.published(Note)],
+    [[1, 2, 3], ["attempts_exhausted: down"]],
+  );
+});
+
+test("an emit that is too large fails its attempt", async () => {
+  const Own = Add.in("large");
+  await node.start(
+    service("large", { retry: { attempts: 1 } }).on(Own, ({ by }, cx) =>
+      cx.emit(Noted, "x".repeat(by)),
+    ),
+  );
+  await node.publishAll(Own, adds("a", 20_000_000, 1));
+  assert.deepEqual(await node.published(Noted), ["x"]);
+  assert.match((await node.deadLetters("large"))[0]!.message, /bytes|MiB/);
+});
+
+test("patterns include later topics", async () => {
+  const seen: string[] = [];
+  await node.start(
+    service("audit")
+      .on(Noted.in("shop.*"), (note) => seen.push(note))
+      .onAny("shop.*", (_, cx) => seen.push(cx.topic)),
+  );
+  await node.publishRaw("shop.eu", { type: "other.v1", data: null });
+  await node.publish(Noted.in("shop.us"), "typed");
+  await node.settle();
+  assert.deepEqual(seen.sort(), ["shop.eu", "typed"]);
+});
+
+test("each process of a broadcast service has all events when it is ready", async () => {
+  const Own = Add.in("prices");
+  await node.publishAll(Own, adds("a", 1, 2, 3));
+  for (const seen of [[], []] as number[][]) {
+    const cache = service("cache", { broadcast: true, batch: { size: 2 } });
+    await node.start(cache.onBatch(Own, (items) => seen.push(...items.map(({ data }) => data.by))));
+    assert.deepEqual(seen, [1, 2, 3]);
+  }
+});
+
+test("limits hold for the group and for each tenant", async () => {
+  const [Own, running, gate] = [Add.in("limited"), [] as string[], Promise.withResolvers<void>()];
+  const limits = {
+    limit: { concurrency: 2, perSecond: 1_000 },
+    limitPerKeyPrefix: { separator: ":", concurrency: 1 },
+  };
+  await node.start(
+    service("limited", limits).on(Own, ({ key }) => {
+      running.push(key[0]!);
+      return gate.promise;
+    }),
+  );
+  for (const key of ["a:1", "a:2", "b:1", "c:1", "d:1"]) await node.publish(Own, { key, by: 1 });
+  await until(() => running.length >= 2);
+  gate.resolve();
+  assert.deepEqual([running.length, new Set(running).size], [2, 2]);
+});
+
+test("a trace continues through a publish and an emit", async () => {
+  const [Own, Note, spans] = [Add.in("traced"), Noted.in("traced"), new InMemorySpanExporter()];
+  await node.start(
+    service("traced")
+      .on(Own, (_, cx) => cx.emit(Note, "a"))
+      .on(Note, () => {}),
+  );
+  await node.advance("1s");
+  new NodeTracerProvider({ spanProcessors: [new SimpleSpanProcessor(spans)] }).register();
+  const root = await trace.getTracer("test").startActiveSpan("request", async (span) => {
+    await node.publish(Own, { key: "a", by: 1 });
+    return span;
+  });
+  await node.settle();
+  const [first, second] = spans.getFinishedSpans();
+  assert.equal(first?.parentSpanContext?.spanId, root.spanContext().spanId);
+  assert.equal(second?.parentSpanContext?.spanId, first.spanContext().spanId);
+});
+
+test("a repeated event repeats its external effects, but not its state", async (t) => {
+  let nCalls = 0;
+  const counter = service("counter", COUNT).on(Add, ({ by }, cx) => {
+    nCalls += 1;
+    return (cx.state += by);
+  });
+  const repeating = await testNode(counter, { repeatEveryEvent: true });
+  t.after(() => repeating.stop());
+  assert.deepEqual([await repeating.ask(counter, Add, { key: "a", by: 5 }), nCalls], [5, 2]);
+});
+
+test("a missing binary and a refused plan say what is wrong", async () => {
+  await assert.rejects(testNode({ binary: "/no/tidings" }), /TIDINGS_BIN/);
+  await assert.rejects(node.start(service("No Name").on(Add, () => {})), { status: 400 });
+  assert.doesNotMatch(logger.text, /not registered|ended early/);
+});

@@ -1,0 +1,57 @@
+// Compiles the code of docs/typescript.md and runs it. The first line of each block names its file.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { resolve } from "node:path";
+import { test } from "node:test";
+import { promisify } from "node:util";
+import { testNode } from "tidings/testing";
+import { until } from "./support.mts";
+
+const root = resolve(import.meta.dirname, "../../../..");
+const execute = promisify(execFile);
+
+test("the code of the first page compiles and works", async (t) => {
+  const cwd = mkdtempSync(`${tmpdir()}/tidings-`);
+  t.after(() => rmSync(cwd, { recursive: true }));
+  symlinkSync(`${root}/node_modules`, `${cwd}/node_modules`);
+  for (const [, code] of readFileSync(`${root}/docs/typescript.md`, "utf8").matchAll(
+    /```ts\n(.*?)```/gs,
+  )) {
+    writeFileSync(`${cwd}/${/^\/\/ (\S+)/.exec(code!)![1]}`, code!);
+  }
+  const compilerOptions = {
+    strict: true,
+    module: "nodenext",
+    target: "es2024",
+    skipLibCheck: true,
+    rewriteRelativeImportExtensions: true,
+  };
+  writeFileSync(`${cwd}/tsconfig.json`, JSON.stringify({ compilerOptions }));
+  await execute("tsc", { cwd });
+
+  const node = await testNode();
+  t.after(() => node.stop());
+  const env = {
+    PATH: process.env.PATH,
+    TIDINGS_BIN: process.env.TIDINGS_BIN,
+    TIDINGS_CLIENT__SERVER: node.url,
+    PORT: "0",
+  };
+  const run = (file: string) => execute(process.execPath, [file], { cwd, env, signal: t.signal });
+
+  const [mailer, web, tests] = [run("mailer.mjs"), run("web.mjs"), run("ordering.test.mjs")];
+  const mailed = once(mailer.child.stdout!, "data");
+  const port = /port: (\d+)/.exec(String(await once(web.child.stdout!, "data")))![1];
+  await until(async () => (await fetch(`http://127.0.0.1:${port}/readyz`)).ok);
+  await run("place.mjs");
+  assert.match(String(await mailed), /thanking ada@example.org for order 7/);
+  assert.match((await run("cancel.mjs")).stdout, /accepted: true.*status: 'cancelled'/s);
+  for (const { child } of [mailer, web]) child.kill("SIGTERM");
+  await Promise.all([mailer, web]);
+  assert.match((await tests).stdout, /pass 2/);
+  assert.match(readFileSync(`${cwd}/audit.log`, "utf8"), /order.placed.v1 7/);
+});

@@ -1,0 +1,98 @@
+// Wrong code must not compile. `tsc` checks this file, and nothing runs it.
+
+import { type } from "arktype";
+import { Client, type Cx, type DataOf, event, run, service } from "tidings";
+import * as v from "valibot";
+import { z } from "zod";
+import { Add, COUNT, Noted } from "./support.mts";
+
+const names = { topic: "t", type: "t.v1" };
+const data = z.object({
+  id: z.string(),
+  note: z.string().optional(),
+  n: z.string().transform(Number),
+});
+const Parsed = event({ ...names, data, key: "id" });
+event({ ...names, data, key: ({ n }) => n.toFixed() });
+event({ ...names, data: v.object({ id: v.number() }), key: "id" });
+event({ ...names, data: type({ id: "string" }), key: "id" });
+event({ ...names, data: z.object({ id: z.coerce.bigint() }), key: "id" });
+// @ts-expect-error: the key is misspelled.
+event({ ...names, data, key: "di" });
+// @ts-expect-error: the key may be missing.
+event({ ...names, data, key: "note" });
+// @ts-expect-error: an unordered event must say so.
+event({ ...names, data });
+
+const plain = service("plain");
+plain.on(Parsed, ({ n }) => n satisfies number);
+plain.on(Add, async ({ by }) => by);
+plain.on(Add, async () => {});
+// @ts-expect-error: the event has no such field.
+plain.on(Parsed, (parsed) => parsed.m);
+// @ts-expect-error: the reply is a number.
+plain.on(Add, () => "1");
+// @ts-expect-error: the reply is a number.
+plain.on(Add, async () => "1");
+// @ts-expect-error: one path has no reply.
+plain.on(Add, ({ by }) => (by > 0 ? by : undefined));
+// @ts-expect-error: a field is missing.
+plain.on(Noted, (_, cx) => cx.emit(Add, { key: "a" }));
+// @ts-expect-error: the service has no state.
+plain.on(Noted, (_, cx) => cx.state);
+// @ts-expect-error: the service has no state.
+plain.onTimer("late", () => {});
+// @ts-expect-error: the unit is unknown.
+plain.on(Noted, () => {}, { timeout: "10 seconds" });
+// @ts-expect-error: the data is unknown.
+plain.onAny("*", (any) => any.id);
+// @ts-expect-error: the reply is a number.
+plain.onBatch(Add, (items) => items[0]?.reply("1"));
+
+const Order = z.object({ status: z.enum(["new", "paid"]), lines: z.array(z.string()) });
+const Pay = event({ ...names, data, key: "id", reply: Order });
+const orders = service("orders", { state: Order, initial: () => ({ status: "new", lines: [] }) });
+orders.on(Pay, () => ({ status: "paid", lines: [] }));
+orders.on(Pay, async (_, cx) => ({ status: "paid", lines: cx.state.lines }));
+// @ts-expect-error: the status is misspelled.
+orders.on(Noted, (_, cx) => (cx.state.status = "payed"));
+// @ts-expect-error: a reaction has no state.
+orders.on(Noted, () => {}, { onDeadLetter: (_, __, cx) => cx.state });
+// @ts-expect-error: a stateful service takes no batches.
+orders.onBatch(Noted, () => {});
+// @ts-expect-error: the initial state is missing.
+service("a", { state: Order });
+// @ts-expect-error: the initial state is incomplete.
+service("a", { state: Order, initial: () => ({ status: "new" }) });
+// @ts-expect-error: a stateful service cannot broadcast.
+service("a", { ...COUNT, broadcast: true });
+
+const Door = z.discriminatedUnion("is", [
+  z.object({ is: z.literal("open") }),
+  z.object({ is: z.literal("locked"), code: z.int() }),
+]);
+service("doors", { state: Door.nullable(), initial: () => null }).on(Noted, (_, cx) => {
+  cx.state = cx.state?.is === "locked" && cx.state.code === 7 ? { is: "open" } : null;
+});
+
+const save = (note: DataOf<typeof Noted>, cx: Cx<{ notes: Set<string> }>) =>
+  cx.resources.notes.add(note);
+plain.resource("notes", async () => new Set<string>()).on(Noted, save);
+// @ts-expect-error: the resource is missing.
+plain.on(Noted, save);
+
+const client = new Client({ logger: console });
+(await client.ask(orders, Add, { key: "a", by: 1 })) satisfies number;
+(await client.state(orders, "7"))?.status satisfies "new" | "paid" | undefined;
+// @ts-expect-error: publishers give the input of the schema.
+await client.publish(Parsed, { id: "a", n: 1 });
+// @ts-expect-error: the type declares no reply.
+await client.ask(orders, Noted, "a");
+// @ts-expect-error: the service has no state.
+await client.state(plain, "7");
+// @ts-expect-error: the time is missing.
+await client.schedule(Noted, "a", {});
+
+await run(plain, orders, { drainTimeout: "5s" });
+// @ts-expect-error: the option is misspelled.
+await run(plain, { drainTimout: "5s" });

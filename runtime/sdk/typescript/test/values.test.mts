@@ -1,0 +1,174 @@
+// Values pass through schemas and JSON unchanged, or an error names their field.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { type } from "arktype";
+import { event, service } from "tidings";
+import { testCx } from "tidings/testing";
+import * as v from "valibot";
+import { z } from "zod";
+import { describe } from "../dist/errors.js";
+import { parse, stringify, toJson } from "../dist/json.js";
+import { jsonSchemaOf } from "../dist/registry.js";
+import { decode, encodeInput, encodeOutput } from "../dist/schema.js";
+import { millis } from "../dist/time.js";
+import { Add, COUNT, Noted } from "./support.mts";
+
+const LIBRARIES = {
+  zod: z.object({
+    id: z.string(),
+    at: z.coerce.date(),
+    lines: z.array(z.object({ n: z.number() })),
+  }),
+  valibot: v.object({
+    id: v.string(),
+    at: v.pipe(v.string(), v.toDate()),
+    lines: v.array(v.object({ n: v.number() })),
+  }),
+  arktype: type({
+    id: "string",
+    at: "string.date.iso.parse",
+    lines: type({ n: "number" }).array(),
+  }),
+};
+
+for (const [library, schema] of Object.entries(LIBRARIES)) {
+  test(`${library} keeps a date, and names a wrong field`, () => {
+    const json = { id: "a", at: "1970-01-01T00:00:00.007Z", lines: [{ n: 1 }] };
+    const value = decode(schema, json, "data");
+    assert.deepEqual(value.at, new Date(7));
+    assert.deepEqual(encodeInput(schema, json, "data"), json);
+    assert.deepEqual(encodeOutput(schema, value, "state"), json);
+    assert.throws(
+      () => decode(schema, { ...json, lines: [{ n: 2n ** 60n }] }, "data"),
+      /data\.lines\.0\.n: /,
+    );
+  });
+}
+
+test("large integers keep all their digits", () => {
+  const text =
+    '{"a":[9007199254740993,-9007199254740993,9007199254740991,1e+300,0.1],"__proto__":{"b":1}}';
+  assert.deepEqual((parse(text) as { a: unknown }).a, [
+    2n ** 53n + 1n,
+    -(2n ** 53n) - 1n,
+    2 ** 53 - 1,
+    1e300,
+    0.1,
+  ]);
+  assert.equal(stringify(toJson(parse(text), "data")), text);
+  assert.equal(encodeOutput(z.coerce.bigint(), 5n, "state"), 5);
+});
+
+test("values that JSON would change are refused", () => {
+  const cycle: unknown[] = [];
+  cycle.push(cycle);
+  for (const a of [
+    NaN,
+    -Infinity,
+    2 ** 53,
+    new Map(),
+    new Set(),
+    new Date(NaN),
+    [undefined],
+    () => {},
+    "\ud800",
+    cycle,
+  ]) {
+    assert.throws(() => toJson({ a }, "data"), /DataError: data\.a/);
+  }
+});
+
+test("an event gets its defaults, loses unknown fields, and is transformed once", () => {
+  assert.deepEqual(encodeInput(z.object({ n: z.int().default(1) }), { password: "x" }, "data"), {
+    n: 1,
+  });
+  assert.equal(
+    encodeInput(
+      z.int().transform((euros) => euros * 100),
+      3,
+      "data",
+    ),
+    3,
+  );
+});
+
+test("a state must read back as it was written", () => {
+  const growing = z.object({ cents: z.int().transform((euros) => euros * 100) });
+  assert.throws(() => encodeOutput(growing, { cents: 300 }, "state"), /state\.cents: .* codec/);
+  assert.throws(
+    () => encodeOutput(z.object({ at: z.date() }), { at: new Date() }, "state"),
+    /state\.at/,
+  );
+  const set = z.codec(z.array(z.string()), z.set(z.string()), {
+    decode: (list) => new Set(list),
+    encode: (set) => [...set],
+  });
+  assert.deepEqual(encodeOutput(set, new Set(["a"]), "state"), ["a"]);
+});
+
+test("a schema that throws or is asynchronous says so", () => {
+  assert.throws(
+    () =>
+      decode(
+        z.string().transform((text) => BigInt(text)),
+        "x",
+        "data",
+      ),
+    /Cannot convert x/,
+  );
+  assert.throws(() => decode(v.pipeAsync(v.string()), "x", "data"), /asynchronous/);
+});
+
+test("a JSON Schema names the key, and leaves coerced fields and patterns with flags unchecked", () => {
+  const names = { topic: "t", type: "t.v1", key: "id" } as const;
+  const data = z.object({ id: z.string().regex(/^a$/i), n: z.coerce.number(), b: z.boolean() });
+  assert.deepEqual(jsonSchemaOf(event({ ...names, data })), {
+    $schema: "https://json-schema.org/draft/2020-12/schema",
+    type: "object",
+    properties: { id: { type: "string" }, n: {}, b: { type: "boolean" } },
+    required: ["id", "n", "b"],
+    "x-key": "/id",
+  });
+  assert.ok(jsonSchemaOf(event({ ...names, data: type({ id: "string", n: "bigint" }) })));
+  assert.equal(jsonSchemaOf(event({ ...names, data: LIBRARIES.valibot })), undefined);
+  assert.equal(jsonSchemaOf(event({ ...names, data, jsonSchema: false })), undefined);
+});
+
+test("durations have units", () => {
+  assert.deepEqual(["1.1s", "1h 30m", "250ms", 0.2].map(millis), [1_100, 5_400_000, 250, 1]);
+  for (const wrong of ["10", "1y", "-1s", "", NaN, Infinity, -1])
+    assert.throws(() => millis(wrong), RangeError);
+});
+
+test("the text of an error has each cause once", () => {
+  const cause = new Error("no route: refused", { cause: "refused" });
+  assert.equal(describe(new Error("not sent", { cause })), "not sent: no route: refused");
+});
+
+test("a plan that contradicts itself is refused", () => {
+  const handle = () => {};
+  assert.throws(() => service("a").on(Add, handle).on(Add, handle), /two handlers/);
+  assert.throws(() => service("a").onAny("*", handle).onAny("b.*", handle), /would never run/);
+  assert.throws(() => service("a", { ignore: [Add.type] }).on(Add, handle), /handled and ignored/);
+  assert.throws(() => service("a", { workers: 0 }), /1 to 1024/);
+  const timers = service("a", COUNT)
+    .on(Add, handle)
+    .onTimer("b", handle)
+    .onTimer("c", handle, { retry: { attempts: 1 } });
+  assert.throws(() => timers.plan.seal(), /the same retry/);
+});
+
+test("a test context shows the effects of a handler", () => {
+  const cx = testCx({ state: 1, headers: { Tenant: "acme" } });
+  cx.emit(Noted, cx.header("tenant")!);
+  cx.setTimer("before", "1s");
+  cx.expireIn("1d");
+  cx.deleteState();
+  cx.setTimer("after", "1m");
+  assert.deepEqual(
+    [cx.emitted(Noted), cx.timers, cx.expiresInMs, cx.isStateDeleted],
+    [["acme"], { after: 60_000 }, undefined, true],
+  );
+  assert.throws(() => cx.emit(Add, { key: "a", by: NaN }), /Fatal/);
+});
