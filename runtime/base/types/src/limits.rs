@@ -265,7 +265,7 @@ pub const SCHEMA_BYTES_MAX: usize = 128 * 1024;
 /// The versions of a schema that are kept for each owner and event type.
 pub const SCHEMA_VERSIONS_MAX: usize = 4;
 /// The schemas of one owner, so that one service cannot use up the room of the others.
-pub const OWNER_SCHEMA_BYTES_MAX: usize = 2 * MIB;
+pub const OWNER_SCHEMA_BYTES_MAX: usize = 4 * MIB;
 /// All schemas. They are part of the checkpoint.
 pub const ALL_SCHEMA_BYTES_MAX: usize = 16 * MIB;
 /// Bytes that the scheduled events of one topic take in the store. Further events are refused.
