@@ -93,6 +93,7 @@ pub struct DeadLetterQuery {
     pub until: Option<String>,
     /// Continues the list of one group after this dead letter: `TOPIC@OFFSET`.
     pub after: Option<String>,
+    /// From 1 to 1,000, which is the default. A number outside the range counts as the nearest bound.
     pub limit: Option<usize>,
 }
 

@@ -31,7 +31,7 @@ pub struct Problem {
     /// The offset from which to read, if the requested events are deleted or undone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<u64>,
-    /// The wrong fields of an event that does not match its schema.
+    /// The wrong fields of an event that does not match its schema, or the wrong place in a refused schema.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldError>,
 }

@@ -88,6 +88,9 @@ pub struct RegistrationInfo {
     pub topic: String,
     #[serde(rename = "type")]
     pub kind: String,
+    /// The parts of the schema that are not checked, or that may refuse later events. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Selects among the schemas of an event type.
@@ -114,7 +117,8 @@ pub struct RemovedSchemasInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct FieldError {
-    /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`.
+    /// `#`, and a JSON Pointer into the event: `#/data/items/0/grams` or `#/key`. For a refused schema, it points into
+    /// that schema.
     pub pointer: String,
     /// Such as `is required`.
     pub detail: String,

@@ -59,6 +59,7 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
         owner: owner.name().to_owned(),
         topic: topic.to_string(),
         kind: event_type.clone(),
+        warnings: Vec::new(),
     };
     api.admin()
         .register_schema(

@@ -138,6 +138,9 @@ async fn put(
     output.one(&registered, |_| {
         format!("the schema of {} is registered on {}", of.event_type, of.topic)
     })?;
+    for warning in &registered.warnings {
+        output.hint(&format!("warning: {warning}"));
+    }
 
     let topic = server.call(ShowSchemas::request(&of.topic)).await?;
     match group {
