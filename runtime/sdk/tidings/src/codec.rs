@@ -85,9 +85,23 @@ impl Json {
     /// Decodes a value.
     ///
     /// # Errors
-    /// A [`DecodeError`] if the bytes are not JSON of this type.
+    /// A [`DecodeError`] if the bytes are not JSON of this type. It names the field, such as `lines[2].cents`.
     pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, DecodeError> {
-        serde_json::from_slice(payload).map_err(DecodeError::new)
+        serde_json::from_slice(payload)
+            .map_err(|error| DecodeError::new(in_field(&wrong_field::<T>(payload), error)))
+    }
+}
+
+/// The path to the value that cannot be decoded, if it is not the whole payload. Tracking the path takes time, so
+/// only a payload that has failed is decoded in this way.
+#[cold]
+fn wrong_field<T: DeserializeOwned>(payload: &[u8]) -> String {
+    let mut json = serde_json::Deserializer::from_slice(payload);
+    match serde_path_to_error::deserialize::<_, T>(&mut json) {
+        Err(error) if error.inner().is_data() && error.path().iter().next().is_some() => {
+            error.path().to_string()
+        }
+        _ => String::new(),
     }
 }
 
