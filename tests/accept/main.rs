@@ -42,6 +42,7 @@ mod duplicates;
 mod handlers;
 mod history;
 mod instances;
+mod languages;
 mod launcher;
 mod lone_node;
 mod membership;

@@ -7,6 +7,8 @@
 //! tests with the tests, and none of them can be missing or out of date.
 
 mod carts;
+#[path = "../languages/program.rs"]
+mod cases;
 mod dispatch;
 mod greedy;
 mod parcels;
@@ -81,6 +83,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
+        "cases" => cases::add_to(node),
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),

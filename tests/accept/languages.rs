@@ -1,0 +1,67 @@
+//! One set of black-box cases for the same program in Rust, Python and TypeScript.
+//!
+//! The program is in `languages/program.{rs,py,mts}`. It writes a line to the file `handled` when a handler starts,
+//! ends or is cancelled. A handler does not end while the file `hold-ID` exists for the id of its event, so no case
+//! depends on the speed of the machine. Each process has a name, which is also its version:
+//!
+//! | name | behaviour |
+//! |---|---|
+//! | `broken` | every job fails |
+//! | `canary` | it handles a further type, and has version 2 of the state |
+//! | `caller` | it sends requests, and writes their results |
+//! | any other | nothing special |
+
+mod deployment;
+mod handlers;
+mod operations;
+mod shared;
+mod state;
+
+/// Makes a module with a test for each language out of each function, such as `cases_of_one_process::python`.
+macro_rules! in_each_language {
+    ($tier:literal, $module:ident: $($case:ident,)*) => {$(
+        mod $case {
+            use crate::languages::deployment::Language;
+            use crate::languages::$module::$case;
+
+            #[test]
+            #[ignore = $tier]
+            fn rust() {
+                $case(Language::Rust);
+            }
+
+            #[test]
+            #[ignore = $tier]
+            fn python() {
+                $case(Language::Python);
+            }
+
+            #[test]
+            #[ignore = $tier]
+            fn typescript() {
+                $case(Language::TypeScript);
+            }
+        }
+    )*};
+}
+
+in_each_language!("acceptance", shared:
+    cases_of_one_process,
+    cases_of_two_processes,
+);
+
+in_each_language!("acceptance", operations:
+    a_withdrawn_canary_stops_only_its_own_type_and_state,
+    a_broken_process_beside_a_healthy_one_costs_no_dead_letter,
+    sigterm_repeats_nothing,
+    sigkill_loses_nothing,
+    the_kill_of_a_node_loses_nothing,
+    a_round_robin_proxy_repeats_nothing,
+);
+
+mod slow {
+    in_each_language!("slow", operations:
+        an_event_that_kills_its_process_becomes_the_only_dead_letter,
+        kills_of_all_nodes_behind_a_proxy_lose_nothing,
+    );
+}

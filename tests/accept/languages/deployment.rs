@@ -1,0 +1,250 @@
+//! Nodes with processes of the program in one language, and the ways in which cases look at them.
+
+use std::fs;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tidings_client::{Connection, JSON};
+use tidings_launcher::ports::instances_address;
+
+use crate::harness::*;
+
+pub(super) const PATIENCE: Duration = secs(40);
+/// The keys of [`Deployment::publish_series`].
+const N_KEYS: u64 = 5;
+
+const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --consume audit=orders.* \
+    --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Language {
+    Rust,
+    Python,
+    TypeScript,
+}
+
+/// A line of the program's journal.
+#[derive(Debug, Deserialize)]
+pub(super) struct Line {
+    pub(super) process: String,
+    /// The id of the event.
+    pub(super) id: String,
+    /// `start ATTEMPT`, `end`, `cancelled`, or the result of a request.
+    pub(super) step: String,
+}
+
+/// Keeps the handlers of an event from ending, until it is dropped.
+pub(super) struct Hold(PathBuf);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        fs::remove_file(&self.0).unwrap();
+    }
+}
+
+pub(super) struct Deployment {
+    pub(super) language: Language,
+    pub(super) cluster: Cluster,
+    /// The HTTP ports of the nodes.
+    ports: Vec<u16>,
+    /// The ports that the program calls, in this order.
+    pub(super) program_ports: Vec<u16>,
+    secret: String,
+}
+
+impl Deployment {
+    pub(super) fn on_one_node(language: Language) -> Self {
+        Self::on(&NODES[..1], language)
+    }
+
+    pub(super) fn on(nodes: &[&str], language: Language) -> Self {
+        let cluster = Cluster::new(&[RELAXED]);
+        cluster.up(&format!("-n {}", nodes.len())).text();
+        let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
+        let secret = created["secret"].as_str().unwrap().to_owned();
+        let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();
+        let program_ports = match language {
+            Language::Rust => ports.iter().map(|&port| instances_address(port).port()).collect(),
+            Language::Python | Language::TypeScript => ports.clone(),
+        };
+        Self { language, cluster, ports, program_ports, secret }
+    }
+
+    /// Starts a process for each name, and waits until the cluster lists them as ready.
+    pub(super) fn start<const N: usize>(&self, names: [&str; N]) -> [Process; N] {
+        names.map(|name| self.spawn(name)).map(|mut process| {
+            let pid = process.pid();
+            let is_ready = |it: &Value| it["pid"] == pid && it["state"] == "ready";
+            let instances = || self.get("/v1/instances");
+            process.wait_until(PATIENCE, || items(&instances()).iter().any(is_ready));
+            process
+        })
+    }
+
+    pub(super) fn spawn(&self, name: &str) -> Process {
+        let (folder, mut command) = (&self.cluster.folder, self.program());
+        command.env("TIDINGS_CREDENTIAL", &self.secret).env("TIDINGS_PROGRAM_VERSION", name);
+        command.current_dir(folder.path());
+        Process::start(command, folder.join(format!("{name}.log")))
+    }
+
+    fn program(&self) -> Command {
+        let over_http = |path| (script(path), "TIDINGS_CLIENT__SERVER", "http://");
+        let (mut command, variable, scheme) = match self.language {
+            Language::Rust => (test_node("cases", ".".as_ref()), "TIDINGS_CONNECT", ""),
+            Language::Python => over_http("tests/accept/languages/program.py"),
+            Language::TypeScript => over_http("tests/accept/languages/program.mts"),
+        };
+        let addresses = self.program_ports.iter().map(|port| format!("{scheme}127.0.0.1:{port}"));
+        command.env(variable, addresses.collect::<Vec<_>>().join(","));
+        command
+    }
+
+    /// Asks one node after the other until one of them answers.
+    #[track_caller]
+    pub(super) fn get(&self, path: &str) -> Value {
+        let mut ports = self.ports.iter().cycle();
+        eventually(PATIENCE, || {
+            RUNTIME.block_on(Connection::local(*ports.next().unwrap()).get(path))?.json()
+        })
+    }
+
+    /// The cases give each event an id, so a publish can be repeated at the next node.
+    #[track_caller]
+    pub(super) fn publish(&self, topic: &str, events: impl IntoIterator<Item = Value>) {
+        let (events, mut ports) = (Vec::from_iter(events), self.ports.iter().cycle());
+        eventually(PATIENCE, || post_events(*ports.next().unwrap(), topic, &events));
+    }
+
+    #[track_caller]
+    pub(super) fn post(&self, path: &str, body: &Value) -> Value {
+        let mut connection = Connection::local(self.ports[0]);
+        RUNTIME.block_on(connection.post(path, JSON, body.to_string())).unwrap().json().unwrap()
+    }
+
+    pub(super) fn create_topic(&self, name: &str) {
+        self.post("/v1/topics", &json!({"name": name}));
+    }
+
+    /// Publishes events to `jobs` or `accounts`, and waits until the group of that name has settled them.
+    #[track_caller]
+    pub(super) fn handle(&self, topic: &str, events: impl IntoIterator<Item = Value>) {
+        self.publish(topic, events);
+        self.wait_until_settled(topic);
+    }
+
+    /// Waits until the group fulfils a condition.
+    #[track_caller]
+    pub(super) fn wait_for_group(&self, group: &str, condition: impl Fn(&Value) -> bool) {
+        eventually(PATIENCE, || {
+            let shown = self.get(&format!("/v1/groups/{group}"));
+            if condition(&shown) { Ok(()) } else { Err(shown.to_string()) }
+        });
+    }
+
+    #[track_caller]
+    pub(super) fn wait_until_settled(&self, group: &str) {
+        self.wait_for_group(group, |it| it["lag"] == 0);
+    }
+
+    /// Waits until this many events of the group wait for this reason.
+    #[track_caller]
+    pub(super) fn wait_for_backlog(&self, group: &str, reason: &str, n_events: u64) {
+        let is_it = |it: &Value| it["reason"] == reason && it["events"] == n_events;
+        self.wait_for_group(group, |it| items(&it["backlog"]["reasons"]).iter().any(is_it));
+    }
+
+    pub(super) fn dead_letters(&self) -> Vec<Value> {
+        self.get("/v1/dead")["dead_letters"].as_array().unwrap().clone()
+    }
+
+    pub(super) fn dead_letter(&self, id: &str) -> Option<Value> {
+        self.dead_letters().into_iter().find(|it| it["event"]["id"] == id)
+    }
+
+    /// The events with this key that the program has emitted.
+    pub(super) fn results(&self, key: &str) -> Vec<Value> {
+        let page = self.get("/v1/topics/results/events?from=0");
+        items(&page["events"]).iter().filter(|it| it["key"] == key).cloned().collect()
+    }
+
+    /// The state, version and timers of a key; null if it has none.
+    pub(super) fn account(&self, key: &str) -> Value {
+        let page = self.get("/v1/groups/accounts/state/keys");
+        items(&page["keys"]).iter().find(|it| it["key"] == key).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn hold(&self, id: &str) -> Hold {
+        Hold(self.cluster.folder.write(&format!("hold-{id}"), ""))
+    }
+
+    /// The lines about the events whose ids have this prefix, in the order in which they were written.
+    pub(super) fn journal(&self, prefix: &str) -> Vec<Line> {
+        let text = text_of(self.cluster.folder.join("handled"));
+        let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        let lines = complete.map(|line| serde_json::from_str::<Line>(line).unwrap());
+        lines.filter(|line| line.id.starts_with(prefix)).collect()
+    }
+
+    pub(super) fn steps(&self, id: &str) -> Vec<String> {
+        self.journal(id).into_iter().filter(|line| line.id == id).map(|line| line.step).collect()
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_step(&self, id: &str, step: &str) {
+        eventually(PATIENCE, || match self.steps(id) {
+            steps if steps.iter().any(|it| it == step) => Ok(()),
+            steps => Err(format!("{id} has the steps {steps:?}, but not {step:?}")),
+        });
+    }
+
+    /// Publishes deposits of 1 to a few accounts in turn, with the ids `series-NUMBER`.
+    #[track_caller]
+    pub(super) fn publish_series(&self, numbers: Range<u64>) {
+        let nth = |n| deposit(&format!("series-{n}"), &format!("series-{}", n % N_KEYS), 1);
+        self.publish("accounts", numbers.map(nth));
+    }
+
+    /// Checks that each deposit has counted once, and that none has started before its predecessor had ended.
+    /// Returns the number of repeated starts.
+    #[track_caller]
+    pub(super) fn check_series(&self, n_events: u64) -> u64 {
+        self.wait_until_settled("accounts");
+        for key in (0..N_KEYS).map(|n| format!("series-{n}")) {
+            assert_eq!(self.account(&key)["state"]["balance"], n_events / N_KEYS, "{key}");
+        }
+        let (mut ended, mut n_starts) = (Vec::new(), 0);
+        for line in self.journal("series-") {
+            let n: u64 = line_after(&line.id, "-").parse().unwrap();
+            if line.step == "end" {
+                ended.push(n);
+            } else if line.step.starts_with("start") {
+                assert!(n < N_KEYS || ended.contains(&(n - N_KEYS)), "{line:?} is too early");
+                n_starts += 1;
+            }
+        }
+        n_starts - n_events
+    }
+}
+
+/// The items of a list that may be absent.
+pub(super) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+pub(super) fn event(event_type: &str, id: &str, key: &str) -> Value {
+    json!({"type": event_type, "id": id, "key": key, "data": {"key": key}})
+}
+
+/// A job whose id is also its key.
+pub(super) fn job(id: &str, action: &str) -> Value {
+    json!({"type": "job.v1", "id": id, "key": id, "data": {"key": id, "action": action}})
+}
+
+pub(super) fn deposit(id: &str, key: &str, amount: i64) -> Value {
+    json!({"type": "deposit.v1", "id": id, "key": key, "data": {"key": key, "amount": amount}})
+}

@@ -1,0 +1,204 @@
+//! The cases about several processes, deploys and crashes.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::deployment::{Deployment, Language, PATIENCE, deposit, event, items, job};
+use crate::harness::*;
+
+/// The processes in which handlers have ended for the events whose ids have this prefix.
+fn processes_of(it: &Deployment, prefix: &str) -> Vec<String> {
+    let ends = it.journal(prefix).into_iter().filter(|line| line.step == "end");
+    let mut processes: Vec<_> = ends.map(|line| line.process).collect();
+    processes.sort();
+    processes
+}
+
+pub(super) fn the_status_names_each_process(it: &Deployment) {
+    let (instances, printed) = (it.get("/v1/instances"), it.cluster.printed("status"));
+    let versions: BTreeSet<_> = items(&instances).iter().map(|it| it["version"].as_str()).collect();
+    assert_eq!(versions, ["blue", "green"].map(Some).into());
+    let members = it.get("/v1/groups/jobs")["members"].take();
+    for instance in items(&instances) {
+        let [id, version, program, host] =
+            ["id", "version", "program", "host"].map(|field| instance[field].as_str().unwrap());
+        assert!(!program.is_empty() && !host.is_empty(), "{instance}");
+        assert_eq!(instance["credential"], "cases");
+        assert!(items(&members).contains(&instance["id"]), "{id} is not in {members}");
+        let is_its_row = |line: &str| [id, program, version].iter().all(|it| line.contains(it));
+        assert!(printed.lines().any(is_its_row), "{id} is not in\n{printed}");
+    }
+}
+
+pub(super) fn a_broadcast_reaches_each_process(it: &Deployment) {
+    it.publish("prices", [event("price.v1", "price", "a")]);
+    becomes(PATIENCE, "blue green".to_owned(), || processes_of(it, "price").join(" "));
+}
+
+/// The group may run two events at a time, and each tenant one.
+pub(super) fn limits_of_concurrency_hold_across_processes(it: &Deployment) {
+    let keys = ["tenant-a:1", "tenant-a:2", "tenant-b:1", "tenant-c:1"];
+    let holds = keys.map(|key| it.hold(key));
+    it.publish("calls", keys.map(|key| event("call.v1", key, key)));
+    wait_until(PATIENCE, || 2 <= it.journal("tenant-").len());
+    it.wait_for_backlog("limited", "tenant_limit", 1);
+    // Meanwhile, the rate alone would let further events start.
+    std::thread::sleep(millis(150));
+    it.wait_for_backlog("limited", "group_limit", 1);
+    assert_eq!((it.journal("tenant-").len(), it.journal("tenant-a").len()), (2, 1));
+    drop(holds);
+    it.wait_until_settled("limited");
+}
+
+/// The group may start 20 events in a second.
+pub(super) fn a_rate_limit_holds_across_processes(it: &Deployment) {
+    let began = Instant::now();
+    let keys = (0..10).map(|n| format!("rate-{n}"));
+    it.publish("calls", keys.map(|key| event("call.v1", &key, &key)));
+    it.wait_until_settled("limited");
+    assert!(millis(400) < began.elapsed());
+    assert_eq!(processes_of(it, "rate-").len(), 10);
+}
+
+/// The canary converts the state from euros to cents. The old version must neither read that state, nor skip the
+/// canary's type, nor stop.
+pub(super) fn a_withdrawn_canary_stops_only_its_own_type_and_state(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let _blue = it.start(["blue"]);
+    it.handle("accounts", [deposit("in-euros", "ann", 5)]);
+    let [mut canary] = it.start(["canary"]);
+    it.handle("accounts", [event("review.v1", "review-1", "ann")]);
+    let account = it.account("ann");
+    assert_eq!((&account["state"], number(&account["version"])), (&json!({"balance": 500}), 2));
+    assert!(canary.terminate().success());
+
+    it.publish("accounts", [deposit("in-cents", "ann", 7), event("review.v1", "review-2", "bob")]);
+    it.publish_series(0..20);
+    it.wait_for_group("accounts", |group| group["lag"] == 2 && group["retrying"] == 1);
+    it.wait_for_backlog("accounts", "no_handler", 1);
+
+    let _canary = it.start(["canary"]);
+    assert_eq!(it.check_series(20), 0);
+    assert_eq!(processes_of(&it, "review-"), ["canary"; 2]);
+    assert_eq!(processes_of(&it, "in-cents"), ["canary"]);
+    assert_eq!(it.account("ann")["state"]["balance"], 507);
+}
+
+/// A job has only three attempts, a few milliseconds apart.
+pub(super) fn a_broken_process_beside_a_healthy_one_costs_no_dead_letter(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let _processes = it.start(["blue", "broken"]);
+    it.handle("jobs", (0..100).map(|n| job(&format!("job-{n}"), "succeed")));
+    assert_eq!(it.dead_letters(), [Value::Null; 0]);
+    assert_eq!(processes_of(&it, "job-").iter().filter(|name| *name == "blue").count(), 100);
+    let instances = it.get("/v1/instances");
+    let broken = items(&instances).iter().find(|it| it["version"] == "broken").unwrap();
+    it.wait_for_group("jobs", |it| it["backlog"]["unhealthy_members"][0]["node"] == broken["id"]);
+}
+
+/// The signal comes while one handler runs and further events of its key wait.
+pub(super) fn sigterm_repeats_nothing(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let ([mut blue], hold) = (it.start(["blue"]), it.hold("series-50"));
+    it.publish_series(0..300);
+    it.wait_for_step("series-50", "start 1");
+    signal(blue.pid(), Signal::TERM);
+    it.wait_for_group("accounts", |group| group["backlog"]["workers"] == 0);
+    drop(hold);
+    assert!(blue.wait(PATIENCE).success());
+    becomes(PATIENCE, json!([]), || it.get("/v1/instances"));
+    let _green = it.start(["green"]);
+    assert_eq!(it.check_series(300), 0);
+    assert_eq!(processes_of(&it, "series-50"), ["blue"]);
+    assert!(it.journal("").iter().all(|line| ["start 1", "end"].contains(&line.step.as_str())));
+}
+
+pub(super) fn sigkill_loses_nothing(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let ([blue], hold) = (it.start(["blue"]), it.hold("series-50"));
+    it.publish_series(0..200);
+    it.wait_for_step("series-50", "start 1");
+    drop((blue, hold));
+    let _green = it.start(["green"]);
+    it.check_series(200);
+    assert_eq!(processes_of(&it, "series-50"), ["green"]);
+}
+
+/// Kills a node while a handler runs, and checks the series up to `first + 200`.
+fn kill_during_series(it: &Deployment, node: &str, first: u64) {
+    let held = format!("series-{}", first + 50);
+    let hold = it.hold(&held);
+    it.publish_series(first..first + 100);
+    it.wait_for_step(&held, "start 1");
+    it.cluster.run(&format!("kill {node}"));
+    drop(hold);
+    it.publish_series(first + 100..first + 200);
+    it.check_series(first + 200);
+}
+
+/// The node is the leader, and the first node in the settings of the program.
+pub(super) fn the_kill_of_a_node_loses_nothing(language: Language) {
+    let mut it = Deployment::on(&NODES, language);
+    let leader = it.cluster.leader();
+    it.program_ports.rotate_left(NODES.iter().position(|node| *node == leader).unwrap());
+    let _blue = it.start(["blue"]);
+    kill_during_series(&it, &leader, 0);
+}
+
+/// Three nodes behind nginx, which sends each request to the next node, or for Rust each connection.
+fn behind_a_proxy(language: Language) -> (Deployment, Process) {
+    let (mut it, port) = (Deployment::on(&NODES, language), free_port());
+    let servers =
+        it.program_ports.iter().map(|port| format!("server 127.0.0.1:{port} max_fails=0;"));
+    let upstream = format!("upstream nodes {{ {} }}", servers.collect::<Vec<_>>().join(" "));
+    let blocks = |rules| format!("{upstream} server {{ listen 127.0.0.1:{port}; {rules} }}");
+    let proxy = match language {
+        Language::Rust => tcp_proxy(&it.cluster.folder, &blocks("proxy_pass nodes;")),
+        Language::Python | Language::TypeScript => {
+            let location = "location / { proxy_pass http://nodes; proxy_set_header Host $host; }";
+            http_proxy(&it.cluster.folder, &blocks(location))
+        }
+    };
+    it.program_ports = vec![port];
+    (it, proxy)
+}
+
+pub(super) fn a_round_robin_proxy_repeats_nothing(language: Language) {
+    let (it, _proxy) = behind_a_proxy(language);
+    let [mut blue] = it.start(["blue"]);
+    it.publish_series(0..100);
+    assert_eq!(it.check_series(100), 0);
+    assert_eq!(items(&it.get("/v1/instances")).len(), 1);
+    assert!(blue.terminate().success());
+    becomes(PATIENCE, json!([]), || it.get("/v1/instances"));
+}
+
+pub(super) fn kills_of_all_nodes_behind_a_proxy_lose_nothing(language: Language) {
+    let (it, _proxy) = behind_a_proxy(language);
+    let _processes = it.start(["blue", "green"]);
+    for (round, node) in (0..).zip(NODES) {
+        kill_during_series(&it, node, round * 200);
+        it.cluster.run(&format!("restart {node}"));
+    }
+}
+
+/// The test restarts the process as a service manager would.
+pub(super) fn an_event_that_kills_its_process_becomes_the_only_dead_letter(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let [mut process] = it.start(["blue"]);
+    let nth = |n| job(&format!("job-{n}"), if n == 10 { "crash" } else { "succeed" });
+    it.publish("jobs", (0..20).map(nth));
+    wait_until(3 * PATIENCE, || {
+        if process.ended().is_some() {
+            process = it.spawn("blue");
+        }
+        it.get("/v1/groups/jobs")["lag"] == 0
+    });
+    assert_eq!(it.dead_letters().len(), 1);
+    assert_eq!(it.dead_letter("job-10").unwrap()["reason"], "process_crashed");
+    assert!(processes_of(&it, "job-10").len() <= 3);
+    (0..20).for_each(|n| it.wait_for_step(&format!("job-{n}"), "end"));
+}

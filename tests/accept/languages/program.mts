@@ -1,0 +1,145 @@
+// The program of the shared cases in TypeScript; `languages.rs` describes it.
+
+import { appendFileSync, existsSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import {
+  AskError,
+  Client,
+  type Cx,
+  type DataOf,
+  Fatal,
+  RetryIn,
+  Skip,
+  event,
+  run,
+  service,
+} from "tidings";
+import { z } from "zod";
+
+const NAME = process.env["TIDINGS_PROGRAM_VERSION"];
+
+const Keyed = z.object({ key: z.string() });
+const Action = Keyed.extend({ action: z.string() });
+const Account = z.object({ balance: z.int() });
+
+const Job = event({ topic: "jobs", type: "job.v1", key: "key", data: Action });
+const Hurried = event({ topic: "jobs", type: "hurried.v1", key: "key", data: Keyed });
+const Done = event({
+  topic: "results",
+  type: "done.v1",
+  key: "key",
+  data: Keyed.extend({ text: z.string() }),
+});
+const Leaked = event({ topic: "secrets", type: "leaked.v1", key: "key", data: Keyed });
+const Deposit = event({
+  topic: "accounts",
+  type: "deposit.v1",
+  key: "key",
+  data: Keyed.extend({ amount: z.int() }),
+  reply: Account,
+});
+const Change = event({ topic: "accounts", type: "change.v1", key: "key", data: Action });
+const Review = event({ topic: "accounts", type: "review.v1", key: "key", data: Keyed });
+
+function note(id: string, step: string): void {
+  appendFileSync("handled", JSON.stringify({ process: NAME, id, step }) + "\n");
+}
+
+async function work(_: unknown, cx: Cx): Promise<void> {
+  note(cx.eventId, `start ${cx.attempt}`);
+  try {
+    while (existsSync(`hold-${cx.eventId}`)) await sleep(5, null, { signal: cx.signal });
+  } catch (error) {
+    note(cx.eventId, "cancelled");
+    throw error;
+  }
+  note(cx.eventId, "end");
+}
+
+async function doJob(job: DataOf<typeof Job>, cx: Cx): Promise<void> {
+  await work(job, cx);
+  const { key, action } = job;
+  if (action === "emit" || action === "leak") cx.emit(Done, { key, text: `attempt ${cx.attempt}` });
+  if (action === "fail" || NAME === "broken") throw new Error("the database is down");
+  if (action === "fatal") throw new Fatal("the job makes no sense");
+  if (action === "skip") throw new Skip("the job is outdated");
+  if (action === "wait" && cx.attempt <= 3) throw new RetryIn("150ms", "not yet");
+  if (action === "emit" && cx.attempt === 1) throw new Error("once more");
+  if (action === "leak") cx.emit(Leaked, { key });
+  if (action === "crash") process.kill(process.pid, "SIGKILL");
+}
+
+const jobs = service("jobs", { propagate: ["tenant"] })
+  .on(Job, doJob, {
+    retry: { first: "10ms", last: "20ms", attempts: 3 },
+    onDeadLetter: ({ key }, { reason }, cx) => cx.emit(Done, { key, text: reason }),
+  })
+  .on(Hurried, work, { retry: { attempts: 1 }, timeout: "100ms" });
+
+const accounts = service("accounts", {
+  state: Account,
+  initial: () => ({ balance: 0 }),
+  version: NAME === "canary" ? 2 : 1,
+  upgrade: (_, old) => ({ balance: Account.parse(old).balance * 100 }),
+})
+  .on(Deposit, async (deposit, cx) => {
+    cx.state.balance += deposit.amount;
+    await work(deposit, cx);
+    if (cx.state.balance < 0) throw new Fatal("the account is overdrawn");
+    return cx.state;
+  })
+  .on(Change, ({ action }, cx) => {
+    switch (action) {
+      case "set_timers":
+        cx.setTimer("bonus", "20ms");
+        return cx.setTimer("fee", "1h");
+      case "cancel_fee":
+        return cx.cancelTimer("fee");
+      case "expire":
+        return cx.expireIn("20ms");
+      case "delete":
+        return cx.deleteState();
+      default:
+        cx.state.balance += 1_000;
+        throw new Skip("the change is unknown");
+    }
+  })
+  .onTimer("bonus", (cx) => (cx.state.balance += 10))
+  .onTimer("fee", (cx) => (cx.state.balance -= 1));
+if (NAME === "canary") accounts.on(Review, work);
+
+const audit = service("audit").onAny("orders.*", work);
+const newcomer = service("newcomer", { from: "latest" }).onAny("news", work);
+const cache = service("cache", { broadcast: true }).onAny("prices", work);
+const limited = service("limited", {
+  limit: { concurrency: 2, perSecond: 20 },
+  limitPerKeyPrefix: { separator: ":", concurrency: 1 },
+}).onAny("calls", work);
+
+async function call(client: Client): Promise<void> {
+  for (const [id, amount, timeout] of [
+    ["ask-twice", 5, "30s"],
+    ["ask-twice", 5, "30s"],
+    ["ask-too-much", -100, "30s"],
+    ["ask-late", 2, "500ms"],
+    ["ask-late", 2, "30s"],
+  ] as const) {
+    try {
+      const account = await client.ask(
+        "accounts",
+        Deposit,
+        { key: "caller", amount },
+        { id, timeout },
+      );
+      note("caller", `balance ${account.balance}`);
+    } catch (error) {
+      const outcome = error instanceof AskError && error.outcome;
+      if (outcome === "pending") note("caller", "timeout");
+      else if (outcome === "dead_letter") note("caller", "dead letter");
+      else throw error;
+    }
+  }
+}
+
+if (NAME === "caller") await call(new Client());
+else await run(jobs, accounts, audit, newcomer, cache, limited);

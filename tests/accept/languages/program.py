@@ -1,0 +1,195 @@
+"""The program of the shared cases in Python; `languages.rs` describes it."""
+
+import asyncio
+import json
+import os
+import signal
+from datetime import timedelta
+
+from pydantic import BaseModel
+
+import tidings
+from tidings import Cx, Limit, Retry, Service
+
+NAME = os.environ["TIDINGS_PROGRAM_VERSION"]
+
+
+class Job(tidings.Event, topic="jobs", type="job.v1", key="key"):
+    key: str
+    action: str
+
+
+class Hurried(tidings.Event, topic="jobs", type="hurried.v1", key="key"):
+    key: str
+
+
+class Done(tidings.Event, topic="results", type="done.v1", key="key"):
+    key: str
+    text: str
+
+
+class Leaked(tidings.Event, topic="secrets", type="leaked.v1", key="key"):
+    key: str
+
+
+class Account(BaseModel):
+    balance: int = 0
+
+
+class Deposit(tidings.Request[Account], topic="accounts", type="deposit.v1", key="key"):
+    key: str
+    amount: int
+
+
+class Change(tidings.Event, topic="accounts", type="change.v1", key="key"):
+    key: str
+    action: str
+
+
+class Review(tidings.Event, topic="accounts", type="review.v1", key="key"):
+    key: str
+
+
+def note(id: str, step: str) -> None:
+    with open("handled", "a") as journal:
+        journal.write(json.dumps({"process": NAME, "id": id, "step": step}) + "\n")
+
+
+async def work(cx: Cx) -> None:
+    note(cx.event_id, f"start {cx.attempt}")
+    try:
+        while os.path.exists(f"hold-{cx.event_id}"):
+            await asyncio.sleep(0.005)
+    except asyncio.CancelledError:
+        note(cx.event_id, "cancelled")
+        raise
+    note(cx.event_id, "end")
+
+
+jobs = Service("jobs", propagate=["tenant"])
+
+
+@jobs.on(retry=Retry(first=0.01, last=0.02, attempts=3))
+async def do_job(job: Job, cx: Cx) -> None:
+    await work(cx)
+    if job.action in ("emit", "leak"):
+        cx.emit(Done(key=job.key, text=f"attempt {cx.attempt}"))
+    match "fail" if NAME == "broken" else job.action:
+        case "fail":
+            raise ConnectionError("the database is down")
+        case "fatal":
+            raise tidings.Fatal("the job makes no sense")
+        case "skip":
+            raise tidings.Skip("the job is outdated")
+        case "wait" if cx.attempt <= 3:
+            raise tidings.RetryIn(0.15, "not yet")
+        case "emit" if cx.attempt == 1:
+            raise ConnectionError("once more")
+        case "leak":
+            cx.emit(Leaked(key=job.key))
+        case "crash":
+            signal.raise_signal(signal.SIGKILL)
+
+
+@jobs.on_dead_letter
+async def given_up(job: Job, error: tidings.FinalError, cx: Cx) -> None:
+    cx.emit(Done(key=job.key, text=error.reason))
+
+
+@jobs.on(retry=Retry(attempts=1), timeout=0.1)
+async def hurried(_: Hurried, cx: Cx) -> None:
+    await work(cx)
+
+
+accounts = Service(
+    "accounts",
+    state=Account,
+    version=2 if NAME == "canary" else 1,
+    upgrade=lambda _, old: Account(balance=old["balance"] * 100),
+)
+
+
+@accounts.on
+async def deposit(request: Deposit, cx: Cx[Account]) -> Account:
+    cx.state.balance += request.amount
+    await work(cx)
+    if cx.state.balance < 0:
+        raise tidings.Fatal("the account is overdrawn")
+    return cx.state
+
+
+@accounts.on
+async def change(event: Change, cx: Cx[Account]) -> None:
+    match event.action:
+        case "set_timers":
+            cx.set_timer("bonus", 0.02)
+            cx.set_timer("fee", timedelta(hours=1))
+        case "cancel_fee":
+            cx.cancel_timer("fee")
+        case "expire":
+            cx.expire_in(0.02)
+        case "delete":
+            cx.delete_state()
+        case _:
+            cx.state.balance += 1000
+            raise tidings.Skip("the change is unknown")
+
+
+@accounts.timer("bonus")
+async def bonus(cx: Cx[Account]) -> None:
+    cx.state.balance += 10
+
+
+@accounts.timer("fee")
+async def fee(cx: Cx[Account]) -> None:
+    cx.state.balance -= 1
+
+
+if NAME == "canary":
+
+    @accounts.on
+    async def review(_: Review, cx: Cx[Account]) -> None:
+        await work(cx)
+
+
+audit = Service("audit")
+newcomer = Service("newcomer", start="latest")
+cache = Service("cache", broadcast=True)
+limited = Service(
+    "limited",
+    limit=Limit(concurrency=2, per_second=20),
+    limit_per_key_prefix=(":", Limit(concurrency=1)),
+)
+
+
+@audit.on_any("orders.*")
+@newcomer.on_any("news")
+@cache.on_any("prices")
+@limited.on_any("calls")
+async def record(_: tidings.AnyEvent, cx: Cx) -> None:
+    await work(cx)
+
+
+def call(client: tidings.Client) -> None:
+    for id, amount, timeout in [
+        ("ask-twice", 5, 30),
+        ("ask-twice", 5, 30),
+        ("ask-too-much", -100, 30),
+        ("ask-late", 2, 0.5),
+        ("ask-late", 2, 30),
+    ]:
+        try:
+            request = Deposit(key="caller", amount=amount)
+            account = client.ask("accounts", request, id=id, timeout=timeout)
+            note("caller", f"balance {account.balance}")
+        except tidings.AskTimeout:
+            note("caller", "timeout")
+        except tidings.DeadLettered:
+            note("caller", "dead letter")
+
+
+if NAME == "caller":
+    with tidings.Client() as client:
+        call(client)
+else:
+    tidings.run(jobs, accounts, audit, newcomer, cache, limited)

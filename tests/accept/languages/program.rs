@@ -1,0 +1,279 @@
+//! The program of the shared cases in Rust; `languages.rs` describes it, and `test-node` runs it.
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+use rustix::process::{Signal, getpid, kill_process};
+use serde_json::json;
+use tidings::codec::Json;
+use tidings::prelude::*;
+
+use crate::Journal;
+
+static JOURNAL: LazyLock<Journal> = LazyLock::new(|| Journal::open(".".as_ref(), "handled"));
+static NAME: LazyLock<String> = LazyLock::new(|| {
+    std::env::var_os("TIDINGS_PROGRAM_VERSION").unwrap_or_default().to_string_lossy().into()
+});
+
+pub(crate) fn add_to(node: Node) -> Node {
+    let node = match NAME.as_str() {
+        "caller" => return node.task("caller", Restart::Temporary, call),
+        "canary" => node.service(|| Accounts::<2>),
+        _ => node.service(|| Accounts::<1>),
+    };
+    node.service(|| Jobs)
+        .service(|| Audit)
+        .service(|| Newcomer)
+        .service(|| Cache)
+        .service(|| Limited)
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "job.v1", key = key)]
+struct Job {
+    key: String,
+    action: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "hurried.v1", key = key)]
+struct Hurried {
+    key: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "results", type = "done.v1", key = key)]
+struct Done {
+    key: String,
+    text: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "secrets", type = "leaked.v1", key = key)]
+struct Leaked {
+    key: String,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Account {
+    balance: i64,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "accounts", type = "deposit.v1", key = key)]
+struct Deposit {
+    key: String,
+    amount: i64,
+}
+
+impl Request for Deposit {
+    type Reply = Account;
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "accounts", type = "change.v1", key = key)]
+struct Change {
+    key: String,
+    action: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "accounts", type = "review.v1", key = key)]
+struct Review {
+    key: String,
+}
+
+fn note(id: &str, step: &str) {
+    JOURNAL.add(json!({"process": *NAME, "id": id, "step": step})).expect("the disk has room");
+}
+
+/// Notes its step when it is dropped, which is how a handler is cancelled.
+struct LastStep<'a> {
+    id: &'a str,
+    step: &'static str,
+}
+
+impl Drop for LastStep<'_> {
+    fn drop(&mut self) {
+        note(self.id, self.step);
+    }
+}
+
+async fn work(cx: &mut Cx) -> Handled {
+    note(cx.event_id(), &format!("start {}", cx.attempt()));
+    let mut last = LastStep { id: cx.event_id(), step: "cancelled" };
+    while Path::new(&format!("hold-{}", last.id)).exists() {
+        tokio::time::sleep(5.millis()).await;
+    }
+    last.step = "end";
+    drop(last);
+    Ok(())
+}
+
+async fn record<S>(_: &mut S, _: AnyEvent, cx: &mut Cx) -> Handled {
+    work(cx).await
+}
+
+struct Jobs;
+
+impl Service for Jobs {
+    const GROUP: &'static str = "jobs";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let retry = Retry::exponential(10.millis()..=20.millis());
+        let plan = plan.propagate("tenant");
+        let plan = plan.on(Self::job).retry(retry.attempts(3)).on_dead_letter(Self::given_up);
+        plan.on(Self::hurried).retry(retry.attempts(1)).timeout(100.millis())
+    }
+}
+
+impl Jobs {
+    async fn job(&mut self, Job { key, action }: Job, cx: &mut Cx) -> Handled {
+        work(cx).await?;
+        if ["emit", "leak"].contains(&action.as_str()) {
+            cx.emit(Done { key: key.clone(), text: format!("attempt {}", cx.attempt()) });
+        }
+        match if *NAME == "broken" { "fail" } else { action.as_str() } {
+            "fail" => return Err(Failure::retryable("the database is down")),
+            "fatal" => return Err(Failure::fatal("the job makes no sense")),
+            "skip" => return Err(Failure::skip("the job is outdated")),
+            "wait" if cx.attempt() <= 3 => {
+                return Err(Failure::retryable_in(150.millis(), "not yet"));
+            }
+            "emit" if cx.attempt() == 1 => return Err(Failure::retryable("once more")),
+            "leak" => cx.emit(Leaked { key }),
+            "crash" => kill_process(getpid(), Signal::KILL)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn given_up(&mut self, job: Job, error: &FinalError, cx: &mut Cx) -> Handled {
+        cx.emit(Done { key: job.key, text: error.reason.as_str().to_owned() });
+        Ok(())
+    }
+
+    async fn hurried(&mut self, _: Hurried, cx: &mut Cx) -> Handled {
+        work(cx).await
+    }
+}
+
+struct Accounts<const VERSION: u32>;
+
+impl<const VERSION: u32> Service for Accounts<VERSION> {
+    const GROUP: &'static str = "accounts";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        let plan = plan.on(Self::deposit).on(Self::change).on(Self::timer);
+        if VERSION == 2 { plan.on(Self::review) } else { plan }
+    }
+}
+
+impl<const VERSION: u32> Stateful for Accounts<VERSION> {
+    type State = Account;
+    const VERSION: u32 = VERSION;
+
+    fn upgrade(_: u32, json: &[u8]) -> Result<Account, Failure> {
+        let old: Account = Json::decode(json)?;
+        Ok(Account { balance: old.balance * 100 })
+    }
+}
+
+impl<const VERSION: u32> Accounts<VERSION> {
+    async fn deposit(&mut self, account: &mut Account, deposit: Deposit, cx: &mut Cx) -> Handled {
+        account.balance += deposit.amount;
+        work(cx).await?;
+        if account.balance < 0 {
+            return Err(Failure::fatal("the account is overdrawn"));
+        }
+        cx.reply(account.clone());
+        Ok(())
+    }
+
+    async fn change(&mut self, account: &mut Account, change: Change, cx: &mut Cx) -> Handled {
+        match change.action.as_str() {
+            "set_timers" => {
+                cx.set_timer("bonus", 20.millis());
+                cx.set_timer("fee", 1.hours());
+            }
+            "cancel_fee" => cx.cancel_timer("fee"),
+            "expire" => cx.expire_in(20.millis()),
+            "delete" => cx.delete_state(),
+            _ => {
+                account.balance += 1_000;
+                return Err(Failure::skip("the change is unknown"));
+            }
+        }
+        Ok(())
+    }
+
+    async fn timer(&mut self, account: &mut Account, timer: Timer, _: &mut Cx) -> Handled {
+        account.balance += if timer.name() == "bonus" { 10 } else { -1 };
+        Ok(())
+    }
+
+    async fn review(&mut self, _: &mut Account, _: Review, cx: &mut Cx) -> Handled {
+        work(cx).await
+    }
+}
+
+struct Audit;
+
+impl Service for Audit {
+    const GROUP: &'static str = "audit";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on_any("orders.*", record::<Self>)
+    }
+}
+
+struct Newcomer;
+
+impl Service for Newcomer {
+    const GROUP: &'static str = "newcomer";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.from_now().on_any("news", record::<Self>)
+    }
+}
+
+struct Cache;
+
+impl Service for Cache {
+    const GROUP: &'static str = "cache";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.broadcast().on_any("prices", record::<Self>)
+    }
+}
+
+struct Limited;
+
+impl Service for Limited {
+    const GROUP: &'static str = "limited";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.limit(Limit::concurrency(2).per_second(20))
+            .limit_per_key_prefix(':', Limit::concurrency(1))
+            .on_any("calls", record::<Self>)
+    }
+}
+
+async fn call(context: ServiceContext) -> Handled {
+    for (id, amount, timeout) in [
+        ("ask-twice", 5, 30.secs()),
+        ("ask-twice", 5, 30.secs()),
+        ("ask-too-much", -100, 30.secs()),
+        ("ask-late", 2, 500.millis()),
+        ("ask-late", 2, 30.secs()),
+    ] {
+        let request = Deposit { key: "caller".to_owned(), amount }.with_id(id);
+        match context.publisher().ask("accounts", &request, timeout).await {
+            Ok(account) => note("caller", &format!("balance {}", account.balance)),
+            Err(AskError::Timeout { .. }) => note("caller", "timeout"),
+            Err(AskError::DeadLetter { .. }) => note("caller", "dead letter"),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}

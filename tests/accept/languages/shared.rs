@@ -1,0 +1,69 @@
+//! Runs the cases that can share their node and their processes.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
+
+use super::deployment::{Deployment, Language};
+use super::{handlers, operations, state};
+
+type Case = (&'static str, fn(&Deployment));
+
+macro_rules! cases {
+    ($($case:path,)*) => { &[$((stringify!($case), $case)),*] };
+}
+
+/// These cases share a node and a process, whose start takes longer than most of them.
+const ONE_PROCESS: &[Case] = cases![
+    handlers::an_undecodable_event_names_its_field,
+    handlers::a_group_can_start_from_the_latest_event,
+    handlers::the_events_of_a_key_are_handled_in_order,
+    handlers::a_slow_event_holds_up_no_other_key,
+    handlers::the_last_attempt_makes_a_dead_letter,
+    handlers::fatal_and_skip_end_an_event_at_once,
+    handlers::retry_in_uses_no_attempt,
+    handlers::a_timeout_cancels_the_handler,
+    handlers::only_the_successful_attempt_emits,
+    handlers::a_refused_emit_fails_the_whole_attempt,
+    handlers::emitted_events_continue_the_trace,
+    handlers::a_pattern_includes_later_topics,
+    state::only_successes_change_the_state,
+    state::timers_fire_unless_they_are_cancelled,
+    state::state_can_be_deleted_or_expire,
+    state::a_repeated_request_gets_the_same_reply,
+    state::a_request_that_times_out_is_still_handled,
+];
+
+/// These cases share a node and the processes `blue` and `green`.
+const TWO_PROCESSES: &[Case] = cases![
+    operations::the_status_names_each_process,
+    operations::a_broadcast_reaches_each_process,
+    operations::limits_of_concurrency_hold_across_processes,
+    operations::a_rate_limit_holds_across_processes,
+    state::a_caller_tells_replies_timeouts_and_dead_letters_apart,
+];
+
+pub(super) fn cases_of_one_process(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    handlers::publish_before_the_first_start(&deployment);
+    let _processes = deployment.start(["blue"]);
+    run_all(&deployment, ONE_PROCESS);
+}
+
+pub(super) fn cases_of_two_processes(language: Language) {
+    let deployment = Deployment::on_one_node(language);
+    let _processes = deployment.start(["blue", "green"]);
+    run_all(&deployment, TWO_PROCESSES);
+}
+
+/// Goes on after a failure, and names all cases that have failed.
+fn run_all(deployment: &Deployment, cases: &[Case]) {
+    let (language, mut failed) = (deployment.language, Vec::new());
+    for (name, case) in cases {
+        let began = Instant::now();
+        let has_passed = catch_unwind(AssertUnwindSafe(|| case(deployment))).is_ok();
+        let verdict = if has_passed { "passed" } else { "FAILED" };
+        println!("{language:?}: {name} {verdict} in {:.1?}", began.elapsed());
+        failed.extend((!has_passed).then_some(name));
+    }
+    assert!(failed.is_empty(), "these cases have failed in {language:?}: {failed:#?}");
+}

@@ -1,0 +1,84 @@
+//! The cases about keyed state, timers and replies.
+
+use serde_json::{Value, json};
+
+use super::deployment::{Deployment, PATIENCE, deposit, items};
+use crate::harness::*;
+
+fn change(key: &str, action: &str) -> Value {
+    let id = format!("{key}-{action}");
+    json!({"type": "change.v1", "id": id, "key": key, "data": {"key": key, "action": action}})
+}
+
+fn ask_within(it: &Deployment, request: &Value, wait_ms: u64) -> Value {
+    it.post(&format!("/v1/topics/accounts/events?reply_from=accounts&wait_ms={wait_ms}"), request)
+}
+
+fn ask(it: &Deployment, request: &Value) -> Value {
+    eventually(PATIENCE, || match ask_within(it, request, 5_000) {
+        answer if answer["outcome"] == "pending" => Err(answer),
+        answer => Ok(answer),
+    })
+}
+
+/// The handlers change the state before they skip or fail.
+pub(super) fn only_successes_change_the_state(it: &Deployment) {
+    let [first, overdraft, last] = [5, -100, 2].map(|n| deposit(&format!("ann{n}"), "ann", n));
+    it.handle("accounts", [first, change("ann", "skip"), overdraft, last]);
+    let account = it.account("ann");
+    assert_eq!((&account["state"], number(&account["version"])), (&json!({"balance": 7}), 1));
+}
+
+/// The timer `bonus` is due at once, and the timer `fee` in an hour.
+pub(super) fn timers_fire_unless_they_are_cancelled(it: &Deployment) {
+    it.handle("accounts", [change("bob", "set_timers")]);
+    becomes(PATIENCE, json!({"balance": 10}), || it.account("bob")["state"].clone());
+    let timers = || -> Vec<_> {
+        items(&it.account("bob")["timers"]).iter().map(|timer| timer["name"].clone()).collect()
+    };
+    assert_eq!(timers(), ["fee"]);
+    it.handle("accounts", [change("bob", "cancel_fee")]);
+    assert!(timers().is_empty());
+    assert_eq!(it.account("bob")["state"]["balance"], 10);
+}
+
+pub(super) fn state_can_be_deleted_or_expire(it: &Deployment) {
+    let [before, after] = [5, 1].map(|n| deposit(&format!("cyd{n}"), "cyd", n));
+    it.handle("accounts", [before, change("cyd", "delete"), after]);
+    assert_eq!(it.account("cyd")["state"]["balance"], 1);
+    it.handle("accounts", [change("cyd", "expire")]);
+    becomes(PATIENCE, Value::Null, || it.account("cyd"));
+}
+
+pub(super) fn a_repeated_request_gets_the_same_reply(it: &Deployment) {
+    let reply = |id| ask(it, &deposit(id, "dan", 5))["reply"]["balance"].clone();
+    assert_eq!(["dan-1", "dan-2", "dan-1"].map(reply), [5, 10, 5]);
+    assert_eq!(it.steps("dan-1"), ["start 1", "end"]);
+    assert_eq!(ask(it, &change("dan", "cancel_fee"))["outcome"], "no_reply");
+    for _ in 0..2 {
+        let answer = ask(it, &deposit("dan-3", "dan", -100));
+        assert_eq!(answer["outcome"], "dead_letter");
+        assert_contains(answer["error"].as_str().unwrap(), "the account is overdrawn");
+    }
+}
+
+pub(super) fn a_request_that_times_out_is_still_handled(it: &Deployment) {
+    let (hold, request) = (it.hold("eve"), deposit("eve", "eve", 5));
+    assert_eq!(ask_within(it, &request, 50)["outcome"], "pending");
+    drop(hold);
+    it.wait_until_settled("accounts");
+    assert_eq!(ask(it, &request)["reply"], json!({"balance": 5}));
+    assert_eq!(it.steps("eve"), ["start 1", "end"]);
+}
+
+/// The caller repeats its first request, overdraws its account, and asks again after a timeout.
+pub(super) fn a_caller_tells_replies_timeouts_and_dead_letters_apart(it: &Deployment) {
+    let hold = it.hold("ask-late");
+    let mut caller = it.spawn("caller");
+    it.wait_for_step("caller", "timeout");
+    drop(hold);
+    becomes(PATIENCE, 5, || it.steps("caller").len());
+    let expected = ["balance 5", "balance 5", "dead letter", "timeout", "balance 7"];
+    assert_eq!(it.steps("caller"), expected);
+    caller.terminate();
+}
