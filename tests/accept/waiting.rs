@@ -41,11 +41,11 @@ fn operators_see_what_waits_and_end_a_rollback() {
 fn deploy_and_roll_back(cluster: &Cluster) {
     cluster.printed("kill n1");
     cluster.command("revive n1").env(IS_NEW, "1").text();
-    cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcel.rerouted.v1 n1 -");
-    cluster.wait_for_text(FORGET, "dispatch still handles parcel.rerouted.v1 on n1");
+    cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcels parcel.rerouted.v1 n1 -");
+    cluster.wait_for_text(FORGET, "dispatch still handles parcel.rerouted.v1 in parcels on n1");
     cluster.printed("kill n1");
     cluster.printed("revive n1");
-    cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcel.rerouted.v1 - -");
+    cluster.wait_for_text(SHOW, "parcel.booked.v1 n1, n2, n3 - parcels parcel.rerouted.v1 - -");
     cluster
         .publish_all("parcels", [REROUTED, REROUTED, BOOKED].map(|kind| event(kind, ODD_KEY)))
         .unwrap();
@@ -68,7 +68,7 @@ fn keys_and_tenants_are_named(cluster: &Cluster) {
     for node in NODES {
         let lines = [
             r#"tidings_tenant_waiting_events{group="dispatch",tenant="slow"} 30"#,
-            r#"tidings_group_waiting_keys{group="dispatch",reason="no_handler",type="parcel.rerouted.v1"} 1"#,
+            r#"tidings_group_waiting_keys{group="dispatch",reason="no_handler",type="parcel.rerouted.v1",topic="parcels"} 1"#,
             r#"tidings_group_workers{group="dispatch"} 600"#,
         ];
         lines.iter().for_each(|line| cluster.wait_for_metric(node, line));
@@ -93,7 +93,7 @@ fn the_dashboard_names_them(browser: &mut Browser, url: &str) {
     browser.picture("forget");
     browser.click("dialog button", "Cancel");
     browser.click(".backlog a", "odd");
-    browser.wait_for_text("It waits for a node that handles parcel.rerouted.v1.");
+    browser.wait_for_text("It waits for a node that handles parcel.rerouted.v1 in parcels.");
     browser.picture("waiting-event");
     assert_eq!(browser.errors, Vec::<String>::new(), "errors on the console");
 }

@@ -85,8 +85,7 @@ routes! {
         ResumeGroup(group) = POST "/v1/groups/{group}/resume" for Operator, body Empty => 200, json GroupInfo;
         /// Move the position of a group on a topic.
         Seek(group) = POST "/v1/groups/{group}/seek" for Operator, body SeekRequest => 200, json SeekInfo;
-        /// Make a group without members stop reading a topic. A pattern such as `orders.*` can be given up as soon as no
-        /// member has it.
+        /// Make a group stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
         Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for Operator,
             query DryRunQuery => 200, json SubscriptionInfo;
         /// Make a group forget an event type.

@@ -141,11 +141,11 @@ impl Admin {
         Ok(info)
     }
 
-    /// Makes a group without members stop reading a topic. Its unsettled events of that topic are never
+    /// Makes a group stop reading a topic. Its unsettled events of that topic are never
     /// delivered, and no longer hold back retention. Returns the subscription as it was.
     ///
     /// # Errors
-    /// If the group does not exist, does not read the topic, has members or has dead letters of the topic, or the
+    /// If the group does not exist, does not read the topic, has a member, a pattern or dead letters for it, or the
     /// command fails.
     pub async fn unsubscribe(
         &self,
@@ -154,15 +154,16 @@ impl Admin {
         dry_run: bool,
     ) -> Result<SubscriptionInfo, FindError> {
         let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.1);
-        let (group, is_in_use) = (found.id, !found.members.is_empty());
+        let (group, view) = (found.id, self.cluster_view().await?);
+        let is_in_use = found.members.iter().any(|(member, _)| {
+            !view.does_without(found.name.as_str(), &member.to_string(), topic.as_str())
+        });
         let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
         let mut subscriptions = self.describe(found).await?.subscriptions.into_iter();
         let info = subscriptions.find(|it| it.topic == topic.as_str());
         let what = format!("subscription of {name} to {topic}");
         let info = info.ok_or(FindError::NotFound { what })?;
-        if !dry_run {
-            self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
-        } else if let Some(pattern) =
+        if let Some(pattern) =
             self.node.read_state(move |it| it.pattern_for(group, topic_id)).await?
         {
             return Err(CommandError::Refused(Refused::MatchesPattern { pattern }).into());
@@ -170,6 +171,8 @@ impl Admin {
             return Err(CommandError::Refused(Refused::GroupInUse { group }).into());
         } else if is_timer_topic {
             return Err(CommandError::Refused(Refused::Stateful).into());
+        } else if !dry_run {
+            self.node.run(Command::Unsubscribe { group, topic: topic_id }).await?;
         }
         Ok(info)
     }

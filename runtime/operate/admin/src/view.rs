@@ -179,6 +179,13 @@ impl ClusterView {
         info
     }
 
+    /// Whether a member of a group is known to have no handler for a topic.
+    pub(crate) fn does_without(&self, group: &str, member: &str, topic: &str) -> bool {
+        let place = self.places(group).find(|it| it.name == member);
+        let handled = place.and_then(|it| it.service.handled.as_ref());
+        handled.is_some_and(|own| own.iter().all(|it| !it.topic.includes(topic)))
+    }
+
     /// The running nodes and instances that have declared this very filter.
     pub(crate) fn declarers(&self, group: &str, filter: &EventFilter) -> Vec<String> {
         let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);

@@ -70,11 +70,11 @@ function keyRow({ key, events, waits_for: wait, topic, offset }) {
 /** The event types that the group remembers, and the nodes that take each of them. */
 export function typesView({ main: { name, types, state } }) {
   if (!types.length) return null;
-  const row = ({ type, handled_by: handled, ignored_by: ignored }) =>
+  const row = ({ topic, type, handled_by: handled, ignored_by: ignored }) =>
     h(
       'tr',
-      { key: type },
-      h('td.code', type),
+      { key: `${topic} ${type}` },
+      h('td.code', type === '*' ? 'every type' : type, h('span.soft', ` in ${topic}`)),
       h(
         'td',
         handled.join(', ') || h('span', { class: ignored.length ? 'soft' : 'warn' }, 'no process'),
@@ -84,7 +84,7 @@ export function typesView({ main: { name, types, state } }) {
         'td.number',
         handled.length || state === 'not_running' || type === 'tidings.expiry.v1'
           ? null
-          : h('button.button', { onclick: () => openForget(name, type) }, 'Forget…'),
+          : h('button.button', { onclick: () => openForget(name, topic, type) }, 'Forget…'),
       ),
     );
   return h(

@@ -222,16 +222,16 @@ export function openDiscard(group, selection) {
   }));
 }
 
-export function openForget(group, type) {
+export function openForget(group, topic, type) {
   const path = `/v1/groups/${group}/forget`;
   const send = (body) => request('POST', path, body);
-  countAndConfirm(send, { type }, ({ waiting_events: events, waiting_keys: keys }) => ({
-    title: `Make ${group} forget ${type}?`,
+  countAndConfirm(send, { topic, type }, ({ waiting_events: events, waiting_keys: keys }) => ({
+    title: `Make ${group} forget ${type} in ${topic}?`,
     text: `Waiting for this type: ${count(events, 'event')} in ${count(keys, 'key')}. Events of this type, also later ones, will be acknowledged unhandled. Other events will be delivered.`,
-    line: `tidings group forget ${group} --type ${quote(type)}`,
+    line: `tidings group forget ${group} --type ${quote(type)} --topic ${quote(topic)}`,
     label: 'Forget',
     isBad: true,
-    action: () => run(post(path, { type }), () => `${group} has forgotten ${type}.`),
+    action: () => run(post(path, { topic, type }), () => `${group} has forgotten ${type}.`),
   }));
 }
 

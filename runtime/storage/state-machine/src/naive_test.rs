@@ -924,8 +924,10 @@ impl Model {
     }
 
     fn unsubscribe(&mut self, group: GroupId, topic: TopicId) -> Result<CommandReply, Refused> {
+        let name = self.end(topic).map(|_| self.topics[topic.get() as usize - 1].0.clone());
         let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
-        if !found.members.is_empty() {
+        let kept = found.filters.select(|it| it.topic.name() != name);
+        if !found.members.is_empty() && kept.is_empty() {
             return Err(Refused::GroupInUse { group });
         }
         if found.dead.keys().any(|event_ref| event_ref.0 == topic)
@@ -938,11 +940,9 @@ impl Model {
         found.poison_events.retain(|event_ref, _| event_ref.0 != topic);
         found.failed.retain(|event_ref, _| event_ref.0 != topic);
         found.next_epoch();
-        let name = self.topics[topic.get() as usize - 1].0.as_str();
-        let filters = &mut self.groups[group.get() as usize - 1].filters;
-        *filters = filters.select(|it| it.topic.as_str() != name);
+        found.filters = kept;
         let snapshot = self.snapshot(group, &self.groups[group.get() as usize - 1]);
-        self.effects.push(Effect::SeekApplied(snapshot));
+        self.effects.push(Effect::GroupChanged(snapshot));
         Ok(CommandReply::Done)
     }
 

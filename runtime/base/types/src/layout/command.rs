@@ -187,8 +187,9 @@ pub enum Command {
     /// Deletes all records of an instance. It must not start events any more: it has stopped, or its
     /// member lease has expired.
     CloseInstance { instance: NodeId, incarnation: Incarnation },
-    /// Deletes the position of a group on a topic, and the filters that name the topic. Refused while the group has
-    /// members, dead letters of that topic, or a pattern that matches it.
+    /// Deletes the position of a group on a topic, and the filters that name the topic. The proposer has checked that
+    /// no member handles it. Refused if the group has dead letters of that topic, a pattern that matches it, or members
+    /// and no other filter.
     Unsubscribe { group: GroupId, topic: TopicId },
     /// Takes timers of a stateful group out of their index, and appends their events.
     FireTimers {

@@ -1,10 +1,11 @@
 //! The problems of one group: why its events wait, and which command helps.
 
 use tidings_api::{
-    BacklogInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnhealthyMemberInfo, UnreadableStateInfo,
-    WaitReason, printable, shell_quote,
+    BacklogInfo, EventTypeInfo, GroupInfo, NodeWorkersInfo, ProblemInfo, UnhealthyMemberInfo,
+    UnreadableStateInfo, WaitReason, printable, shell_quote,
 };
 use tidings_config::quantity::show_size;
+use tidings_types::credential::TopicPattern;
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::limits::GROUP_SUBSCRIPTIONS_MAX;
 
@@ -259,7 +260,7 @@ impl GroupProblems<'_> {
     }
 
     fn without_handler(&self) -> impl Iterator<Item = ProblemInfo> {
-        let GroupInfo { name, service, state, .. } = self.group;
+        let GroupInfo { name, service, state, types, .. } = self.group;
         let counts = self.backlog.waiting_for(WaitReason::NoHandler);
         counts.filter(move |_| state == "running").map(move |waiting| {
             let kind = printable(waiting.waits_for.kind.as_deref().unwrap_or_default());
@@ -267,15 +268,21 @@ impl GroupProblems<'_> {
             let detail = format!(
                 "A version of the service has handled such events, so {} in {}. Nothing is lost, and all other \
                  keys go on. Deploy a version that handles them, or one that drops them with `ignore`. If the \
-                 handler is gone for good, forget it: its events then stay unhandled, or become dead letters \
-                 if the service handles their type in another version or topic.",
+                 handler is gone for good, give it up; the command below only counts the events that would \
+                 stay unhandled.",
                 count(waiting.events, "event waits", "events wait"),
                 count(waiting.keys, "key", "keys"),
             );
             let shown = if kind == ANY_TYPE { "every type" } else { &kind };
             let title = format!("No running node of {service} handles {shown} in {topic}");
-            let (kind, topic) = (shell_quote(&kind), shell_quote(topic));
-            let command = format!("tidings group forget {name} --type {kind} --topic {topic} --dry-run");
+            let is_read = |it: &EventTypeInfo| {
+                !it.handled_by.is_empty() && TopicPattern::text_includes(&it.topic, topic)
+            };
+            let command = match types.is_empty() || types.iter().any(is_read) {
+                true => format!("forget {name} --type {}", shell_quote(&kind)),
+                false => format!("unsubscribe {name}"),
+            };
+            let command = format!("tidings group {command} --topic {} --dry-run", shell_quote(topic));
             ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
         })
     }

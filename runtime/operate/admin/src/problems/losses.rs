@@ -74,7 +74,7 @@ fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
             format!("{group} was removed with {events} of {source} unhandled")
         }
         LossCause::TypeForgotten => {
-            format!("{group} has given up the type {source} with up to {events} pending")
+            format!("{group} has given up its handler of {source} with up to {events} pending")
         }
         LossCause::TopicRemoved => {
             format!("The topic {source} was removed with {events} scheduled")

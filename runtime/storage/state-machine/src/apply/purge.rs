@@ -97,7 +97,9 @@ pub(super) fn unsubscribe(
         return Err(Refused::MatchesPattern { pattern });
     }
     let found = group_mut(&mut state.groups, group)?;
-    if !found.members.is_empty() {
+    let name = state.topics.get(topic).map(|it| it.name.as_str());
+    let kept = found.filters.select(|it| Some(it.topic.as_str()) != name);
+    if !found.members.is_empty() && kept.is_empty() {
         return Err(Refused::GroupInUse { group });
     }
     if found.timer_topic(&state.topics) == Some(topic) {
@@ -111,9 +113,8 @@ pub(super) fn unsubscribe(
     if found.state.is_none() {
         found.left_topics.remove(&topic);
     }
-    let name = state.topics.get(topic).map(|it| it.name.as_str());
-    found.filters = Arc::new(found.filters.select(|it| Some(it.topic.as_str()) != name));
-    effects.push(Effect::SeekApplied(found.snapshot(group, &state.topics)));
+    found.filters = Arc::new(kept);
+    effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }
 

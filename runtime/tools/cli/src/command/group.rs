@@ -46,7 +46,7 @@ pub(crate) enum Command {
     Unsubscribe {
         /// Name of the group
         group: String,
-        /// A topic of a group without members, or a pattern such as 'orders.*' that no member has any more
+        /// A topic, or a pattern such as 'orders.*', that no running member handles
         #[arg(long)]
         topic: String,
         /// Only show how many events would never be delivered

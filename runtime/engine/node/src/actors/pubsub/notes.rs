@@ -131,7 +131,7 @@ impl Shared {
                     self.groups.remove(*group);
                     self.schemas.invalidate();
                 }
-                // A group that leaves or replays a topic has a seek as its effect.
+                // A group that replays a topic has a seek as its effect.
                 Effect::SchemasChanged | Effect::SeekApplied(_) => self.schemas.invalidate(),
                 // Otherwise every node would report it, and again after each restart.
                 Effect::ShareExceeded(credential, exceeded) if self.leader() == Leader::This => {
