@@ -1,0 +1,212 @@
+"""Calls a handler: decodes its event and its state, and turns its result into an outcome."""
+
+import inspect
+import logging
+from asyncio import CancelledError
+from collections.abc import Awaitable
+from contextlib import nullcontext, suppress
+from functools import lru_cache, partial
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from . import _tracing
+from ._threads import HandlerThreads
+from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
+from .cx import Batch, Cx, Item, Scope
+from .errors import UnreadableState
+from .event import Timer
+from .failure import Fatal, RetryIn, Skip, describe
+from .plan import Function, Handler, Next, Plan
+from .state import StateType
+from .supervision import is_cancelling
+
+log = logging.getLogger("tidings")
+
+_RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
+
+
+class Caller:
+    """Calls the handlers of one service."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.threads = HandlerThreads(plan.group, plan.workers)
+        self.is_traced = False
+        self._find = lru_cache(maxsize=4096)(plan.find)
+
+    def handler_of(self, delivery: Delivery) -> Handler | None:
+        handler = self._find(delivery.topic, delivery.type)
+        if handler is None and delivery.type == TIMER_TYPE:
+            handler = self.plan.timers.get(None)
+            with suppress(ValueError):
+                name = Timer.model_validate_json(delivery.payload()).name
+                handler = self.plan.timers.get(name, handler)
+        return handler
+
+    async def call(self, handler: Handler, delivery: Delivery, scope: Scope) -> Outcome:
+        """Calls the handler of a single event, or the reaction to its dead letter."""
+        try:
+            event = handler.decode(delivery.payload())
+        except Exception as error:
+            return _undecodable(delivery, scope, error)
+        cx: Cx = Cx(delivery, scope)
+        try:
+            if delivery.given_up:
+                await self._start(
+                    self.plan.reactions[handler.model], (event, delivery.given_up, cx)
+                )
+                return cx._ack
+            if state_type := self.plan.state_type:
+                try:
+                    before = _load_state(state_type, delivery.state, cx)
+                except UnreadableState as error:
+                    return failed(delivery, scope, "unreadable_state", str(error))
+            reply = await self._start_in_hooks(handler.function, (event, cx), cx)
+            if delivery.wants_reply:
+                cx._reply_to(event, reply)
+            if state_type and not cx._ack.delete_state:
+                after = state_type.encode(cx._state, before)
+                if after != before:
+                    cx._ack.state = Raw(after)
+            return cx._ack
+        except (Exception, CancelledError) as error:
+            return _outcome_of(error, delivery, scope)
+        finally:
+            cx._has_ended = True
+
+    async def call_batch(
+        self, handler: Handler, deliveries: list[Delivery], scope: Scope
+    ) -> list[Outcome]:
+        """Returns the outcomes in the order of the events."""
+        decoded = _decode_batch(handler, deliveries, scope)
+        items = [item for item in decoded if isinstance(item, Item)]
+        failure = None
+        try:
+            if items:
+                await self._start_in_hooks(handler.function, (Batch(items),), items[0])
+        except (Exception, CancelledError) as error:
+            # Only a call with one event shows which event is to blame.
+            failure = _outcome_of(error, items[0]._delivery, scope, is_final=len(items) == 1)
+        finally:
+            for item in items:
+                item._has_ended = True
+
+        def outcome_of_item(item: Item[object]) -> Outcome:
+            if item._failure is not None:
+                return _outcome_of(item._failure, item._delivery, scope)
+            if failure:
+                return replace(failure, topic=item.topic, offset=item.offset)
+            return item._ack
+
+        return [outcome_of_item(item) if isinstance(item, Item) else item for item in decoded]
+
+    def _start_in_hooks(
+        self, function: Function, offered: tuple[object, ...], cx: Cx
+    ) -> Awaitable[object]:
+        if self.plan.hooks or self.is_traced:
+            return self._call_in_hooks(function, offered, cx)
+        return self._start(function, offered)
+
+    async def _call_in_hooks(
+        self, function: Function, offered: tuple[object, ...], cx: Cx
+    ) -> object:
+        reply = None
+
+        async def innermost() -> None:
+            nonlocal reply
+            reply = await self._start(function, offered)
+
+        call_next: Next = innermost
+        for hook in reversed(self.plan.hooks):
+            call_next = partial(hook, cx, call_next)
+        with _tracing.span(cx.group, cx._delivery) if self.is_traced else nullcontext():
+            await call_next()
+        return reply
+
+    def _start(self, function: Function, offered: tuple[object, ...]) -> Awaitable[object]:
+        if not function.is_async:
+            return self._call_in_thread(function, offered)
+        started: Awaitable[object] = function.call(*offered[function.taken])
+        return started
+
+    async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
+        result = await self.threads.call(function.call, *offered[function.taken])
+        # A decorator can hide an `async def` behind a plain function.
+        return await result if inspect.isawaitable(result) else result
+
+
+def released(delivery: Delivery) -> Outcome:
+    return Outcome(delivery.topic, delivery.offset, "release")
+
+
+def failed(
+    delivery: Delivery,
+    scope: Scope,
+    kind: OutcomeKind,
+    reason: str,
+    crash: BaseException | None = None,
+) -> Outcome:
+    """Logs a failure, and returns its outcome."""
+    level = logging.INFO if kind == "skip" else logging.WARNING
+    place = f"{delivery.topic}@{delivery.offset}"
+    log.log(level, "%s reports %s for %s: %s", scope.group, kind, place, reason, exc_info=crash)
+    return Outcome(delivery.topic, delivery.offset, kind, reason)
+
+
+def _outcome_of(
+    error: BaseException, delivery: Delivery, scope: Scope, is_final: bool = True
+) -> Outcome:
+    # A `TaskGroup` wraps the exception of its task.
+    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    match error:
+        case CancelledError() if is_cancelling():
+            raise error
+        case Fatal() if is_final:
+            return failed(delivery, scope, "dead_letter", describe(error))
+        case Skip() if is_final:
+            return failed(delivery, scope, "skip", describe(error))
+        case RetryIn():
+            outcome = failed(delivery, scope, "retry", describe(error))
+            outcome.delay_ms = min(error.delay_ms, _RETRY_DELAY_MS_MAX)
+            return outcome
+        case _:
+            return failed(delivery, scope, "retry", describe(error), error)
+
+
+def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
+    return failed(
+        delivery, scope, "undecodable", f"cannot decode {delivery.type}: {describe(error)}"
+    )
+
+
+def _decode_batch(
+    handler: Handler, deliveries: list[Delivery], scope: Scope
+) -> list[Item[object] | Outcome]:
+    decoded: list[Item[object] | Outcome] = []
+    failed_keys = set[str]()
+    for delivery in deliveries:
+        if delivery.key and delivery.key in failed_keys:
+            decoded.append(released(delivery))
+            continue
+        try:
+            decoded.append(Item(handler.decode(delivery.payload()), delivery, scope))
+        except Exception as error:
+            decoded.append(_undecodable(delivery, scope, error))
+            failed_keys.add(delivery.key)
+    return decoded
+
+
+def _load_state(state_type: StateType, stored: StoredState | None, cx: Cx) -> bytes:
+    """Gives the call its own copy of the state, and returns the JSON that need not be stored."""
+    if stored is None:
+        raise UnreadableState("the node has sent no state for the key")
+    if not stored.value:
+        # `initial` may return the same object each time.
+        initial = state_type.encode(state_type.initial())
+        cx._state = state_type.decode(state_type.version, initial)
+        return initial
+    value = bytes(stored.value)
+    cx._state = state_type.decode(stored.version, value)
+    return value if stored.version == state_type.version else b""

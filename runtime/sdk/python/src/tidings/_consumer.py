@@ -1,0 +1,176 @@
+"""A consumer is a running service: it opens the resources, runs the tasks, and asks for leases."""
+
+import asyncio
+import logging
+import random
+from contextlib import AsyncExitStack
+from functools import partial
+from time import monotonic
+
+import msgspec
+
+from . import _tracing
+from ._call import Caller
+from ._lease import Lease
+from ._process import Process
+from ._run import CLEAN_UP
+from ._signature import name_of
+from ._transport import PATIENCE
+from ._wire import Grant
+from .errors import PlanError, Refused, Unavailable
+from .event import Event
+from .plan import Plan
+from .supervision import supervise
+
+log = logging.getLogger("tidings")
+
+_EVENTS_MAX = 256
+_LEASE_MS = 10_000
+# A short wait reveals a hung node, and bounds the age of a grant well below the time of its lease.
+_WAIT_MS = 3_000
+_REFUSAL_PAUSE = 1.0
+
+
+class Consumer:
+    def __init__(self, plan: Plan, process: Process) -> None:
+        self.plan = plan
+        self.process = process
+        self.leases: set[Lease] = set()
+        # The reason why the service is not ready.
+        self.obstacle: str | None = "it has not started"
+        self._caller = Caller(plan)
+        self._plan_json = plan.to_json()
+        self._instance: str | None = None
+        self._is_draining = False
+        self._children: list[asyncio.Task[None]] = []
+        self._closing: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        # Gets the error that must end the process.
+        self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+
+    @property
+    def is_ready(self) -> bool:
+        return self.obstacle is None and not self._is_draining and not self.failure.done()
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._hold_resources())
+        self._task.add_done_callback(self._escalate)
+
+    def stop_taking_events(self) -> None:
+        self._is_draining = True
+        for lease in self.leases:
+            lease.release_unstarted()
+
+    async def drain(self, deadline: float) -> None:
+        """Lets the running handlers finish until the deadline, and cancels the rest."""
+        while self.leases and monotonic() < deadline:
+            await asyncio.wait(
+                [lease.task for lease in self.leases], timeout=deadline - monotonic()
+            )
+        if handlers := [task for lease in self.leases for task in lease.cancel_handlers()]:
+            log.warning("%s cancels %d handlers in order to stop", self.plan.group, len(handlers))
+            await asyncio.wait(handlers, timeout=CLEAN_UP)
+
+    async def close(self) -> None:
+        """Ends the requests and the tasks, and then closes the resources."""
+        for lease in self.leases:
+            lease.cancel_handlers()
+        # Without children, the service still tries to open its resources.
+        tasks = [*(self._children or [self._task]), *(lease.task for lease in self.leases)]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks, timeout=PATIENCE)
+        self._caller.threads.close()
+        self._closing.set_result(None)
+        await asyncio.wait([self._task], timeout=PATIENCE)
+        if self._task.cancel():
+            log.warning("the resources of %s have not closed in %g s", self.plan.group, PATIENCE)
+
+    async def _hold_resources(self) -> None:
+        """One task opens and closes the resources, because many context managers require that."""
+        plan, stack = self.plan, AsyncExitStack()
+        try:
+            for resource in plan.resources:
+                name = f"the resource {resource.name} of {plan.group}"
+                self.obstacle = f"{name} is not open"
+                await supervise(
+                    name, partial(resource._open, stack), "transient", plan.escalate_after
+                )
+            self.obstacle = "no node has answered"
+            for function, restart in plan.tasks:
+                name = f"the task {name_of(function)} of {plan.group}"
+                supervised = supervise(name, function, restart, plan.escalate_after)
+                self._children.append(asyncio.create_task(supervised))
+            self._children.append(asyncio.create_task(self._poll()))
+            for child in self._children:
+                child.add_done_callback(self._escalate)
+            await asyncio.shield(self._closing)
+        finally:
+            # The generators get no exception, so that their code after `yield` always runs.
+            await stack.aclose()
+
+    def _escalate(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) and not self.failure.done():
+            self.failure.set_result(error)
+
+    async def _poll(self) -> None:
+        """Keeps one request waiting. The node grants no more runs than the plan has workers."""
+        at_once, waiting = self._request(wait_ms=0), self._request(_WAIT_MS)
+        while not self._is_draining:
+            try:
+                # Without a wait, the service learns at once that it has become ready.
+                grant = await self._lease(at_once if self.obstacle else waiting)
+                if grant.instance != self._instance and not self._is_draining:
+                    await self._register_schemas(grant.group)
+                    self._instance = grant.instance
+                    log.info("%s has joined as the instance %s", grant.group, grant.instance)
+                self.obstacle = "it is catching up" if grant.is_catching_up else None
+            except Unavailable as error:
+                self._note(error)
+            except Refused as error:
+                if error.code and error.status in (400, 422) and self._instance is None:
+                    raise PlanError(f"the plan of {self.plan.group} is refused: {error}") from None
+                self._note(error)
+                # The reason may be local to one node, such as its version.
+                nodes = self.process.transport.nodes
+                if not error.code or error.status not in (401, 403):
+                    nodes.leave(nodes.current)
+                await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))
+
+    def _request(self, wait_ms: int) -> bytes:
+        return msgspec.json.encode(
+            {
+                "client": self.process.identity,
+                "plan": self._plan_json,
+                "max_events": _EVENTS_MAX,
+                "lease_ms": _LEASE_MS,
+                "wait_ms": wait_ms,
+            }
+        )
+
+    async def _lease(self, request: bytes) -> Grant:
+        asked_at, wait = monotonic(), _WAIT_MS / 1000
+        path, deadline = f"/v1/groups/{self.plan.group}/lease", asked_at + wait + PATIENCE
+        grant = await self.process.transport.request(
+            "POST", path, request, Grant, deadline=deadline, wait=wait
+        )
+        if grant.events:
+            self._caller.is_traced = _tracing.is_enabled()
+            lease = Lease(grant, asked_at, self._caller, self.process)
+            self.leases.add(lease)
+            lease.task.add_done_callback(lambda _: self.leases.discard(lease))
+            if self._is_draining:
+                lease.release_unstarted()
+        return grant
+
+    async def _register_schemas(self, group: str) -> None:
+        for handler in self.plan.handlers:
+            if issubclass(handler.model, Event) and not handler.topic.endswith("*"):
+                deadline = monotonic() + PATIENCE
+                await self.process.schemas.register_consumer(
+                    handler.model, handler.topic, group, deadline
+                )
+
+    def _note(self, error: Exception) -> None:
+        if self.obstacle != str(error):
+            log.warning("%s gets no events, and keeps trying: %s", self.plan.group, error)
+        self.obstacle = str(error)

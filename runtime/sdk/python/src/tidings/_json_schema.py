@@ -1,0 +1,65 @@
+"""Writes the JSON Schema of an event type, without the rules that would refuse its valid events."""
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
+
+from .event import Event, declaration_of
+
+_CONVERTING_VALIDATORS = ("function-before", "function-wrap", "function-plain")
+_CONVERSIONS = ("strip_whitespace", "to_lower", "to_upper")
+
+
+def schema_of(model: type[Event], mode: JsonSchemaMode) -> JsonSchemaValue:
+    """A consumer has the mode `validation`, and a publisher has `serialization`."""
+    schema = model.model_json_schema(mode=mode, schema_generator=_Generator)
+    if schema.keys() <= {"title", "description"}:
+        # A node refuses an object without any rule as a mistake.
+        schema["anyOf"] = [True]
+    key = declaration_of(model).key
+    if isinstance(key, str):
+        field = model.model_fields[key]
+        alias = field.validation_alias if mode == "validation" else field.serialization_alias
+        name = alias if isinstance(alias, str) else key
+        is_required = name in schema.get("required", ())
+        if is_required and schema["properties"][name].get("type") in ("string", "integer"):
+            schema["x-key"] = "/" + name.replace("~", "~0").replace("/", "~1")
+    return schema
+
+
+class _Generator(GenerateJsonSchema):
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        kind, is_consumer = schema["type"], self.mode == "validation"
+        if is_consumer and kind in _CONVERTING_VALIDATORS:
+            # Such a validator can accept anything. Other parts may refer to this part.
+            reference = {"ref": schema["ref"]} if "ref" in schema else {}
+            schema = {"type": "any", **reference}
+        generated = super().generate_inner(schema)
+        if kind == "str" and not self._is_checked_as_written(schema):
+            for rule in ("pattern", "minLength", "maxLength"):
+                generated.pop(rule, None)
+        if kind == "tagged-union" and "oneOf" in generated:
+            # The variants overlap if a function chooses among them.
+            generated["anyOf"] = generated.pop("oneOf")
+        if is_consumer and kind in ("set", "frozenset"):
+            generated.pop("uniqueItems", None)
+        if is_consumer and kind in ("datetime", "date", "timedelta"):
+            generated["type"] = ["string", "number"]
+        return generated
+
+    def field_is_required(self, field: Any, total: bool) -> bool:
+        alias = field.get("validation_alias")
+        has_other_name = isinstance(alias, list) or bool(alias and self._config.validate_by_name)
+        if self.mode == "validation" and has_other_name:
+            return False
+        return super().field_is_required(field, total)
+
+    def _is_checked_as_written(self, text: Mapping[str, Any]) -> bool:
+        pattern = text.get("pattern")
+        if isinstance(pattern, re.Pattern) and pattern.flags != re.UNICODE:
+            return False
+        return not any(
+            text.get(name, getattr(self._config, f"str_{name}")) for name in _CONVERSIONS
+        )

@@ -1,0 +1,150 @@
+"""A lease starts its runs, reports their outcomes, and cancels them if it is lost."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
+from time import monotonic
+
+import msgspec
+
+from ._call import Caller
+from ._process import Process
+from ._run import Run
+from ._transport import PATIENCE, Transport
+from ._wire import Grant, Outcome, Receipt
+from .cx import Scope
+from .errors import Refused, Unavailable
+
+log = logging.getLogger("tidings")
+
+_REPORT_BYTES_MAX = 1024 * 1024
+# With these statuses, the content of a report is at fault.
+_BAD_REPORT = (400, 413, 422)
+
+
+class Lease:
+    """`outcomes` only grows and a repeated report is harmless, so two threads can report."""
+
+    def __init__(self, grant: Grant, asked_at: float, caller: Caller, process: Process) -> None:
+        self.caller = caller
+        self.process = process
+        self.scope = Scope(
+            grant.group,
+            (process.client, process.blocking_client),
+            grant.now_ms / 1000 - monotonic(),
+            caller.plan.handles_timer,
+            emitted_types=set(),
+        )
+        self.outcomes: list[Outcome] = []
+        # The grant may have lain unread while this process was suspended or blocked.
+        self.valid_until = asked_at + (grant.expires_in_ms or 0) / 1000
+        self.reported_at = monotonic()
+        self._path = f"/v1/leases/{grant.lease}"
+        self._n_events = len(grant.events)
+        self._n_reported = 0
+        self._is_lost = False
+        self._has_news = asyncio.Event()
+        self._runs = [Run(events, self) for _, events in groupby(grant.events, attrgetter("run"))]
+        # This task starts after the runs, so one report covers all handlers that never wait.
+        self.task = asyncio.create_task(self._report_until_closed())
+
+    @property
+    def is_open(self) -> bool:
+        return not self._is_lost and self._n_reported < self._n_events
+
+    def report_soon(self) -> None:
+        self._has_news.set()
+
+    def release_unstarted(self) -> None:
+        for run in self._runs:
+            run.release_unstarted()
+
+    def cancel_handlers(self) -> list[asyncio.Task[None]]:
+        """Returns the tasks of the handlers, which may still clean up."""
+        running = [run for run in self._runs if not run.task.done()]
+        for run in running:
+            run.cancel()
+        return [run.task for run in running]
+
+    async def heartbeat(self, transport: Transport) -> None:
+        """Runs in the thread of the heartbeats, and does the work of a blocked event loop."""
+        self.release_unstarted()
+        for run in self._runs:
+            run.time_out_if_stuck()
+        await self._report(transport)
+        self.task.get_loop().call_soon_threadsafe(self.report_soon)
+
+    async def _report_until_closed(self) -> None:
+        while self.is_open:
+            await self._has_news.wait()
+            self._has_news.clear()
+            if self._n_reported < len(self.outcomes):
+                await self._register_schemas()
+                async with self.process.report_slots:
+                    await self._report(self.process.transport)
+        self.cancel_handlers()
+
+    async def _register_schemas(self) -> None:
+        # The next lease that emits the type tries again.
+        with suppress(Unavailable):
+            while self.scope.emitted_types:
+                model = self.scope.emitted_types.pop()
+                await self.process.schemas.register_publisher(model, monotonic() + PATIENCE)
+
+    async def _report(self, transport: Transport) -> None:
+        if not self.is_open:
+            return
+        n_outcomes = len(self.outcomes)
+        try:
+            await self._send(self.outcomes[self._n_reported : n_outcomes], transport)
+            self._n_reported = max(self._n_reported, n_outcomes)
+        except Refused as error:
+            self._lose(error)
+        except Unavailable as error:
+            # The other thread may have extended the lease meanwhile.
+            if monotonic() >= self.valid_until:
+                self._lose(error)
+
+    async def _send(self, outcomes: list[Outcome], transport: Transport) -> None:
+        """Halves a report that is too large or refused, until the outcome at fault is alone."""
+        body = msgspec.json.encode({"outcomes": outcomes})
+        if len(body) <= _REPORT_BYTES_MAX or len(outcomes) == 1:
+            try:
+                return await self._post(body, transport)
+            except Refused as refused:
+                if refused.status not in _BAD_REPORT or not outcomes:
+                    raise
+                if len(outcomes) == 1:
+                    topic, offset = outcomes[0].topic, outcomes[0].offset
+                    self._log_refusal(topic, offset, str(refused))
+                    retry = Outcome(topic, offset, "retry", f"the outcome was refused: {refused}")
+                    return await self._post(msgspec.json.encode({"outcomes": [retry]}), transport)
+        middle = len(outcomes) // 2
+        await self._send(outcomes[:middle], transport)
+        await self._send(outcomes[middle:], transport)
+
+    async def _post(self, body: bytes, transport: Transport) -> None:
+        sent_at = monotonic()
+        # `valid_until` is cautious, so even a late report is worth a try.
+        deadline = max(self.valid_until, sent_at + 1)
+        receipt = await transport.request("POST", self._path, body, Receipt, deadline=deadline)
+        self.reported_at = sent_at
+        self.valid_until = max(self.valid_until, sent_at + receipt.expires_in_ms / 1000)
+        # A run is reported only when it has no unstarted events, so none must be released here.
+        for refused in receipt.refused:
+            self._log_refusal(refused.topic, refused.offset, refused.detail)
+
+    def _log_refusal(self, topic: str, offset: int, reason: str) -> None:
+        log.warning(
+            "the ack of %s for %s@%d was refused: %s", self.scope.group, topic, offset, reason
+        )
+
+    def _lose(self, error: Exception) -> None:
+        if self.is_open:
+            log.warning(
+                "%s has lost a lease, whose open events come again: %s", self.scope.group, error
+            )
+        self._is_lost = True
+        self.release_unstarted()

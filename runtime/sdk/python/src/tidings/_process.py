@@ -1,0 +1,31 @@
+"""The things that all services of an instance share."""
+
+import asyncio
+from dataclasses import dataclass, field
+
+from ._journal import Journal
+from ._schemas import Schemas
+from ._transport import Transport
+from .blocking import Client
+from .client import AsyncClient
+
+REPORTS_MAX = 32
+
+
+@dataclass(slots=True)
+class Process:
+    # The field `client` of each request for a lease.
+    identity: dict[str, object]
+    client: AsyncClient
+    blocking_client: Client
+    journal: Journal | None
+    repeats_every_event: bool
+    report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
+
+    @property
+    def transport(self) -> Transport:
+        return self.client._transport
+
+    @property
+    def schemas(self) -> Schemas:
+        return self.client._schemas

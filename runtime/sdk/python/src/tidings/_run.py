@@ -1,0 +1,188 @@
+"""A run is the batch of one worker, whose events one task handles one after the other."""
+
+import asyncio
+import itertools
+import threading
+from collections import deque
+from collections.abc import Iterable
+from time import monotonic
+from typing import Protocol
+
+from . import _tracing
+from ._call import Caller, failed, released
+from ._process import Process
+from ._wire import ABSENT, TIMER_TYPE, Delivery, Outcome, StoredState
+from .cx import Scope
+from .plan import Handler
+
+# After so many seconds, the other events of a run no longer wait for a slow handler.
+_SLOW_AFTER = 0.02
+# The seconds that a cancelled handler gets to clean up before its event moves on.
+CLEAN_UP = 1.0
+# No event starts if its lease may expire within so many seconds.
+_EXPIRY_MARGIN = 2.0
+
+_numbers = itertools.count()
+
+
+class Owner(Protocol):
+    """The lease of a run."""
+
+    process: Process
+    caller: Caller
+    scope: Scope
+    outcomes: list[Outcome]
+    valid_until: float
+
+    def report_soon(self) -> None: ...
+
+
+class Run:
+    """Gives each event exactly one outcome.
+
+    Under the lock, an event moves from `_unstarted` through `_running` to the outcomes of the
+    lease. The thread of the heartbeats does that too, if the event loop does not.
+    """
+
+    def __init__(self, deliveries: Iterable[Delivery], lease: Owner) -> None:
+        self._lease = lease
+        self._journal = lease.process.journal
+        self._number = next(_numbers)
+        self._lock = threading.Lock()
+        self._unstarted = deque(deliveries)
+        self._running: list[Delivery] = []
+        self._call_began = 0.0
+        self._timeout = 0.0
+        self._has_timed_out = False
+        self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
+
+    def release_unstarted(self) -> None:
+        with self._lock:
+            self._lease.outcomes.extend([released(delivery) for delivery in self._unstarted])
+            self._unstarted.clear()
+
+    def time_out_if_stuck(self) -> None:
+        """Fails a call that its timeout could not cancel. No event may be unstarted."""
+        if self._running and monotonic() > self._call_began + self._timeout + CLEAN_UP:
+            self._time_out("; the event loop is blocked, or the handler ignores its cancellation")
+
+    def cancel(self) -> None:
+        """Cancels the handler, and gives all open events back."""
+        self.release_unstarted()
+        self._finish([released(delivery) for delivery in self._running])
+        self.task.cancel()
+
+    async def _work(self) -> None:
+        lease, caller, scope = self._lease, self._lease.caller, self._lease.scope
+        calls = range(2 if lease.process.repeats_every_event else 1)
+        self._timer = asyncio.get_running_loop().call_later(_SLOW_AFTER, self._on_slow)
+        try:
+            last_start = lease.valid_until - _EXPIRY_MARGIN
+            call = self._start_next(last_start)
+            # The timer cannot fire between handlers that never wait.
+            last_start = min(self._call_began + _SLOW_AFTER, last_start)
+            while call:
+                handler, deliveries = call
+                first = deliveries[0]
+                _tracing.handled.set((scope.group, first))
+                for _ in calls:
+                    if handler is None:
+                        outcomes = [_without_handler(first, scope)]
+                    elif handler.is_batch and not first.given_up:
+                        outcomes = await caller.call_batch(handler, deliveries, scope)
+                    else:
+                        outcomes = [await caller.call(handler, first, scope)]
+                    if self._has_timed_out:
+                        return
+                self._finish(outcomes)
+                call = self._start_next(last_start)
+        finally:
+            self._timer.cancel()
+            self.release_unstarted()
+            if self._has_timed_out:
+                self._time_out()
+            elif self._running:
+                reason = "the task of the handler was cancelled or has crashed"
+                self._finish([failed(event, scope, "retry", reason) for event in self._running])
+            lease.report_soon()
+
+    def _start_next(self, last_start: float) -> tuple[Handler | None, list[Delivery]] | None:
+        with self._lock:
+            now, unstarted = monotonic(), self._unstarted
+            if not unstarted or now > last_start:
+                return None
+            deliveries = [unstarted.popleft()]
+            handler = self._lease.caller.handler_of(deliveries[0])
+            if handler and handler.is_batch and self._fits_batch(deliveries[0], handler):
+                while unstarted and self._fits_batch(unstarted[0], handler):
+                    deliveries.append(unstarted.popleft())
+            self._running, self._call_began = deliveries, now
+            self._timeout = handler.timeout if handler else 0
+            if self._journal:
+                for delivery in deliveries:
+                    self._journal.start(self._lease.scope.group, self._number, delivery)
+            return handler, deliveries
+
+    def _fits_batch(self, delivery: Delivery, handler: Handler) -> bool:
+        is_first_attempt = delivery.attempt == 1 and not delivery.given_up
+        return is_first_attempt and self._lease.caller.handler_of(delivery) is handler
+
+    def _finish(self, outcomes: list[Outcome]) -> None:
+        """Records the outcomes of the running call, unless that call has ended otherwise."""
+        with self._lock:
+            deliveries, self._running = self._running, []
+            if not deliveries:
+                return
+            duration_us = int((monotonic() - self._call_began) * 1e6 / len(deliveries))
+            failed_key = None
+            for index, delivery in enumerate(deliveries):
+                outcome = released(delivery) if delivery.key == failed_key else outcomes[index]
+                outcome.duration_us = duration_us
+                if outcome.outcome not in ("ack", "skip") and delivery.key:
+                    failed_key = delivery.key
+                if self._journal:
+                    self._journal.end(
+                        self._lease.scope.group, self._number, delivery, outcome.outcome
+                    )
+                self._lease.outcomes.append(outcome)
+            while failed_key and self._unstarted and self._unstarted[0].key == failed_key:
+                self._lease.outcomes.append(released(self._unstarted.popleft()))
+            if delivery.state:
+                self._pass_state_on(delivery, outcome)
+
+    def _pass_state_on(self, delivery: Delivery, outcome: Outcome) -> None:
+        """The events of a key are adjacent, and only the first of them comes with the state."""
+        following = self._unstarted[0] if self._unstarted else None
+        if following is None or following.state or following.key != delivery.key:
+            return
+        state_type = self._lease.caller.plan.state_type
+        if state_type and (outcome.state or outcome.delete_state):
+            following.state = StoredState(state_type.version, outcome.state or ABSENT)
+        else:
+            following.state = delivery.state
+
+    def _on_slow(self) -> None:
+        self.release_unstarted()
+        self._lease.report_soon()
+        time_left = self._call_began + self._timeout - monotonic()
+        self._timer = asyncio.get_running_loop().call_later(time_left, self._on_timeout)
+
+    def _on_timeout(self) -> None:
+        self._has_timed_out = True
+        self.task.cancel()
+
+    def _time_out(self, detail: str = "") -> None:
+        reason = f"the handler has exceeded its timeout of {self._timeout:g} s{detail}"
+        self._finish(
+            [failed(event, self._lease.scope, "timeout", reason) for event in self._running]
+        )
+
+
+def _without_handler(delivery: Delivery, scope: Scope) -> Outcome:
+    """Another version of the service may have set this timer, and a retry can reach it."""
+    name = (
+        f"the timer {delivery.payload().decode(errors='replace')}"
+        if delivery.type == TIMER_TYPE
+        else delivery.type
+    )
+    return failed(delivery, scope, "retry", f"this version has no handler for {name}")

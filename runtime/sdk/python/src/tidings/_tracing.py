@@ -1,0 +1,63 @@
+"""Continues the trace of each event, with spans if the program has set up OpenTelemetry."""
+
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+
+from ._wire import Delivery
+from .settings import VERSION
+
+try:
+    from opentelemetry import trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    _IS_INSTALLED = True
+except ImportError:
+    _IS_INSTALLED = False
+
+# The group and the event of the running handler.
+handled: ContextVar[tuple[str, Delivery] | None] = ContextVar("tidings.handled", default=None)
+
+
+def is_enabled() -> bool:
+    return _IS_INSTALLED and not isinstance(
+        trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider
+    )
+
+
+def span(group: str, event: Delivery) -> AbstractContextManager[object]:
+    return trace.get_tracer("tidings", VERSION).start_as_current_span(
+        f"handle {event.type}",
+        TraceContextTextMapPropagator().extract(_context_of(event)),
+        trace.SpanKind.CONSUMER,
+        attributes={
+            "messaging.system": "tidings",
+            "messaging.operation.type": "process",
+            "messaging.destination.name": event.topic,
+            "messaging.consumer.group.name": group,
+            "messaging.message.id": event.id,
+            "messaging.tidings.attempt": event.attempt,
+        },
+    )
+
+
+def headers_of_span() -> dict[str, str]:
+    """The trace context of the current span, if there is one."""
+    headers: dict[str, str] = {}
+    if _IS_INSTALLED:
+        TraceContextTextMapPropagator().inject(headers)
+    return headers
+
+
+def headers_of_request() -> dict[str, str]:
+    """The trace context of the current span, or else of the handled event."""
+    current = handled.get()
+    return headers_of_span() or (_context_of(current[1]) if current else {})
+
+
+def _context_of(event: Delivery) -> dict[str, str]:
+    # The header of an event can hold any text, but the header of a request cannot.
+    return {
+        name.lower(): value
+        for name, value in reversed(event.headers)
+        if name.lower() in ("traceparent", "tracestate") and value.isascii() and value.isprintable()
+    }

@@ -1,0 +1,140 @@
+"""Sends a request to one node after the other, until one answers or the deadline has passed."""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from time import monotonic
+from typing import TypeVar
+
+import aiohttp
+import msgspec
+
+from ._wire import Problem, Response
+from .errors import Refused, Unavailable
+from .failure import describe
+from .settings import Nodes
+
+log = logging.getLogger("tidings")
+
+Body = TypeVar("Body", bound=Response)
+
+# A node that is silent for so many seconds counts as hung. Each further round allows as much again.
+PATIENCE = 3.0
+_PAUSE_FIRST = 0.05
+_PAUSE_MAX = 1.0
+
+
+class Transport:
+    """The connections of one event loop. Each request must be safe to repeat."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self._session: aiohttp.ClientSession | None = None
+
+    async def close(self) -> None:
+        session, self._session = self._session, None
+        if session:
+            await session.close()
+
+    async def request(
+        self,
+        method: str,
+        path: str | Callable[[], str],
+        body: bytes | None,
+        expected: type[Body],
+        *,
+        deadline: float,
+        wait: float = 0,
+        headers: Mapping[str, str] | None = None,
+    ) -> Body:
+        """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer."""
+        n_failures, n_nodes = 0, len(self.nodes.urls)
+        reason, is_outcome_unknown = "too many other requests were waiting", False
+        while (time_left := deadline - monotonic()) > 0:
+            node, n_rounds = self.nodes.current, n_failures // n_nodes
+            url = node + (path if isinstance(path, str) else path())
+            limit = min(time_left, wait + PATIENCE * (1 + n_rounds))
+            status, answer = await self._attempt(method, url, body, headers, expected, limit)
+            if not isinstance(answer, Problem):
+                for warning in answer.warnings:
+                    warn_once(warning)
+                return answer
+            if status < 500 and answer.retry in ("never", "after_refresh"):
+                raise _refusal(status, answer)
+            log.debug("%s %s has failed: %s", method, url, answer.detail)
+            reason = f"{node}: {answer.detail}"
+            is_outcome_unknown |= answer.retry == "unknown"
+            n_failures += 1
+            if status != 429:
+                self.nodes.leave(node)
+            if status == 429 or n_failures % n_nodes == 0:
+                await asyncio.sleep(min(_pause(n_rounds, answer), deadline - monotonic()))
+        effect = "may have been carried out" if is_outcome_unknown else "was not carried out"
+        raise Unavailable(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
+
+    async def _attempt(
+        self,
+        method: str,
+        url: str,
+        body: bytes | None,
+        headers: Mapping[str, str] | None,
+        expected: type[Body],
+        limit: float,
+    ) -> tuple[int, Body | Problem]:
+        session = self._session or self._open()
+        try:
+            async with (
+                asyncio.timeout(limit),
+                session.request(
+                    method, url, data=body, headers=headers, allow_redirects=False
+                ) as response,
+            ):
+                status, content = response.status, await response.read()
+            if status < 300:
+                return status, msgspec.json.decode(content, type=expected)
+            return status, _problem(status, content)
+        except aiohttp.ClientConnectorError as error:
+            return 0, Problem("", str(error), "same")
+        except TimeoutError:
+            return 0, Problem("", f"no answer within {limit:.1f} s", "unknown")
+        except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:
+            return 0, Problem("", describe(error), "unknown")
+
+    def _open(self) -> aiohttp.ClientSession:
+        self._session = aiohttp.ClientSession(
+            # The callers limit their requests, so that time in a queue is not blamed on a node.
+            connector=aiohttp.TCPConnector(limit=0, ssl=self.nodes.tls or True),
+            headers={"content-type": "application/json", **self.nodes.headers},
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(),
+        )
+        return self._session
+
+
+@lru_cache(maxsize=256)
+def warn_once(warning: str) -> None:
+    log.warning("%s", warning)
+
+
+def _pause(n_rounds: int, problem: Problem) -> float:
+    back_off = min(_PAUSE_MAX, _PAUSE_FIRST * 2.0 ** min(n_rounds, 10)) * random.uniform(0.5, 1)
+    return max(back_off, (problem.retry_after_ms or 0) / 1000)
+
+
+def _problem(status: int, content: bytes) -> Problem:
+    try:
+        return msgspec.json.decode(content, type=Problem)
+    except ValueError:
+        retry = "unknown" if status >= 500 or status in (408, 429) else "never"
+        return Problem("", f"a proxy or another server has answered with status {status}", retry)
+
+
+def _refusal(status: int, problem: Problem) -> Refused:
+    message = f"{problem.detail} ({problem.code})" if problem.code else problem.detail
+    fields = {field.pointer: field.detail for field in problem.errors}
+    refused = Refused(message, status, problem.code, fields)
+    if problem.help:
+        refused.add_note(problem.help)
+    return refused

@@ -1,0 +1,137 @@
+"""The JSON bodies of the HTTP API, in which payloads and states stay unparsed."""
+
+from base64 import b64decode
+from typing import Literal, TypeAlias
+
+from msgspec import UNSET, Raw, Struct, UnsetType
+
+from .failure import FinalError
+
+TIMER_TYPE = "tidings.timer.v1"
+TIMER_TOPIC_PREFIX = "tidings.timers."
+
+ABSENT = Raw()
+
+OutcomeKind: TypeAlias = Literal[
+    "ack", "skip", "retry", "timeout", "dead_letter", "undecodable", "unreadable_state", "release"
+]
+
+
+class Response(Struct, kw_only=True):
+    warnings: tuple[str, ...] = ()
+
+
+class WrongField(Struct):
+    pointer: str
+    detail: str
+
+
+class Problem(Struct):
+    code: str
+    detail: str
+    retry: str
+    help: str | None = None
+    retry_after_ms: int | None = None
+    errors: tuple[WrongField, ...] = ()
+
+
+class NewEvent(Struct, omit_defaults=True):
+    topic: str
+    type: str
+    key: str | None = None
+    id: str | None = None
+    data: Raw | None = None
+    data_base64: bytes | None = None
+    headers: list[tuple[str, str]] | None = None
+    deliver_at: str | None = None
+
+
+class Position(Response):
+    offset: int
+    duplicate: bool = False
+
+
+class Positions(Response):
+    first_offset: int
+    events: tuple[Position, ...] = ()
+
+
+class Schedule(Response):
+    deliver_at: str
+    duplicate: bool = False
+
+
+class Answer(Response):
+    outcome: str
+    reply: Raw = ABSENT
+    error: str | None = None
+
+
+class KeyState(Response):
+    version: int | None = None
+    state: Raw = ABSENT
+
+
+class StoredState(Struct, gc=False):
+    version: int
+    value: Raw = ABSENT
+
+
+class StoredEvent(Struct, kw_only=True, gc=False):
+    offset: int
+    id: str
+    type: str
+    time: str
+    key: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    data: Raw = ABSENT
+    data_base64: str | None = None
+
+    def payload(self) -> bytes:
+        return bytes(self.data) if self.data_base64 is None else b64decode(self.data_base64)
+
+
+class Delivery(StoredEvent, kw_only=True, gc=False):
+    topic: str
+    attempt: int
+    fence: int
+    run: int
+    state: StoredState | None = None
+    given_up: FinalError | None = None
+    wants_reply: bool = False
+
+
+class Grant(Response):
+    instance: str
+    group: str
+    now_ms: int
+    events: list[Delivery]
+    lease: str | None = None
+    expires_in_ms: int | None = None
+    is_catching_up: bool = False
+
+
+class Outcome(Struct, omit_defaults=True, gc=False):
+    topic: str
+    offset: int
+    outcome: OutcomeKind
+    error: str | None = None
+    duration_us: int | None = None
+    delay_ms: int | None = None
+    emit: list[Raw] | None = None
+    reply: Raw | None = None
+    state: Raw | None = None
+    delete_state: bool = False
+    timers: dict[str, int | None] | None = None
+    expire_in_ms: int | UnsetType | None = UNSET
+
+
+class RefusedAck(Struct):
+    topic: str
+    offset: int
+    detail: str
+
+
+class Receipt(Response):
+    expires_in_ms: int
+    refused: tuple[RefusedAck, ...] = ()

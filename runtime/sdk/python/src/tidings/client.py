@@ -1,0 +1,316 @@
+"""The client for `asyncio`, which publishes events, asks for replies and reads state."""
+
+import asyncio
+import json
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Protocol, Self, Unpack, overload
+from urllib.parse import quote, urlencode
+from uuid import UUID
+
+import msgspec
+
+from . import _tracing, _wire
+from ._schemas import Schemas
+from ._transport import Body, Transport
+from .duration import Duration, millis, seconds
+from .errors import AskError, AskTimeout, DeadLettered, NoReply, Refused, Unavailable
+from .event import Event, RawEvent, Reply, Request, encode, reply_adapter
+from .failure import describe
+from .settings import Nodes, Settings
+from .state import State, StateType
+
+_REQUESTS_MAX = 64
+_ASKS_MAX = 256
+# A long wait is cut into parts of so many seconds, so that a hung node is noticed.
+_WAIT_MAX = 3.0
+# The seconds that a node gets to say that a wait has timed out.
+_WAIT_MARGIN = 1.0
+
+_NO_TOPIC = "T0122"
+_NOT_FOUND = "T0301"
+_NOT_YET = "T0310"
+
+_encoder = msgspec.json.Encoder()
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """A stored event. For a duplicate, nothing was stored and `offset` belongs to the original."""
+
+    id: str
+    topic: str
+    offset: int
+    is_duplicate: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Scheduled:
+    """A stored event that is published at `deliver_at`."""
+
+    id: str
+    topic: str
+    deliver_at: datetime
+    is_duplicate: bool
+
+
+class Group(Protocol[State]):
+    """A `Service`, as far as a client needs it."""
+
+    group: str
+    state_type: StateType[State] | None
+
+
+class AsyncClient:
+    """Publishes events, asks for replies and reads state, in one event loop.
+
+    Example:
+        async with tidings.AsyncClient() as client:
+            await client.publish(OrderPaid(order_id="7", cents=1200))
+
+    A failed request is repeated at the next node until `timeout` has passed, and then raises
+    `Unavailable`. Each event gets an id first, so it is stored once. A request that can never
+    succeed raises `Refused`. The other arguments are the `Settings`.
+    """
+
+    def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
+        self._timeout = seconds(timeout)
+        self._transport = Transport(Nodes(**settings))
+        self._schemas = Schemas(self._transport)
+        self._requests = asyncio.Semaphore(_REQUESTS_MAX)
+        # Waiting callers must not hold up the handlers for which they wait.
+        self._asks = asyncio.Semaphore(_ASKS_MAX)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections."""
+        self._schemas.cancel()
+        await self._transport.close()
+
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Published:
+        """Publishes an event of at most 1 MiB, and waits until a majority has it on disk.
+
+        A missing topic is created. For ten minutes, the topic stores each `id` only once.
+        """
+        [published] = await self.publish_all([event], ids=[id or _new_id()], headers=headers)
+        return published
+
+    async def publish_all(
+        self,
+        events: Iterable[Event | RawEvent],
+        *,
+        ids: Sequence[str] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> list[Published]:
+        """Publishes all events or none, in order. They have one topic, and 1 MiB together."""
+        events = list(events)
+        if not events:
+            return []
+        ids = ids or [_new_id() for _ in events]
+        new = [encode(event, id, headers) for event, id in zip(events, ids, strict=True)]
+        topic, *others = sorted({event.topic for event in new})
+        if others:
+            raise ValueError(f"the events must have one topic, but have {topic} and {others[0]}")
+        deadline = time.monotonic() + self._timeout
+        async with self._admit(events, self._requests, deadline):
+            stored = await self._post(new, _wire.Positions, deadline)
+        positions = stored.events or [
+            _wire.Position(stored.first_offset + n) for n in range(len(new))
+        ]
+        return [
+            Published(id, topic, position.offset, position.duplicate)
+            for id, position in zip(ids, positions, strict=True)
+        ]
+
+    async def schedule(
+        self,
+        event: Event | RawEvent,
+        when: datetime | Duration,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Scheduled:
+        """Stores an event that is published later: after a delay, or at a time with a zone."""
+        id = id or _new_id()
+        new = encode(event, id, headers)
+        if not isinstance(when, datetime):
+            new.deliver_at = f"{millis(when)}ms"
+        elif when.tzinfo:
+            new.deliver_at = when.astimezone(UTC).isoformat()
+        else:
+            raise ValueError(f"the time {when} needs a time zone")
+        deadline = time.monotonic() + self._timeout
+        async with self._admit([event], self._requests, deadline):
+            stored = await self._post(new, _wire.Schedule, deadline)
+        return Scheduled(id, new.topic, datetime.fromisoformat(stored.deliver_at), stored.duplicate)
+
+    async def ask(
+        self,
+        group: str | Group,
+        request: Request[Reply],
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: Duration | None = None,
+    ) -> Reply:
+        """Publishes a request, and returns the value that its handler in `group` has returned.
+
+        A repeat with the same `id` gets the same reply, and is not handled again. The default
+        `timeout` is the timeout of the client. After an `AskError`, such as `AskTimeout`,
+        `NoReply` or `DeadLettered`, the event is stored.
+        """
+        id, name = id or _new_id(), group if isinstance(group, str) else group.group
+        new = encode(request, id, headers)
+        limit = self._timeout if timeout is None else seconds(timeout)
+        end = time.monotonic() + limit
+
+        def query() -> str:
+            wait = min(_WAIT_MAX, end - time.monotonic())
+            return "?" + urlencode({"reply_from": name, "wait_ms": millis(wait)})
+
+        post = partial(self._post, new, _wire.Answer, end + _WAIT_MARGIN, query)
+        async with self._admit([request], self._asks, end + _WAIT_MARGIN):
+            answer = await post()
+            try:
+                while answer.outcome == "pending" and time.monotonic() < end:
+                    answer = await post()
+            except Unavailable as error:
+                raise AskTimeout(id, f"no node has sent its reply within {limit:g} s") from error
+            except Refused as error:
+                raise AskError(id, f"the wait for its reply was refused: {error}") from error
+        match answer.outcome:
+            case "replied":
+                return _decode_reply(request, id, bytes(answer.reply))
+            case "pending":
+                raise AskTimeout(id, f"{name} has not replied within {limit:g} s")
+            case "no_reply":
+                raise NoReply(id, f"{name} has settled it without a reply")
+            case "dead_letter":
+                raise DeadLettered(id, f"it is a dead letter of {name}: {answer.error}")
+            case other:
+                raise AskError(id, f"its reply is unavailable: {answer.error or other}")
+
+    @overload
+    async def state(
+        self, group: Group[State], key: str, *, after: Published | None = None
+    ) -> State | None: ...
+
+    @overload
+    async def state(self, group: str, key: str, *, after: Published | None = None) -> Any: ...
+
+    async def state(self, group: str | Group, key: str, *, after: Published | None = None) -> Any:
+        """The committed state of a key, or `None` if it has none.
+
+        For a service the state has its type, or `UnreadableState` is raised. For the name of a
+        group it is plain JSON. With `after`, the read waits until that event is settled.
+        """
+        name, state_type = (
+            (group, None) if isinstance(group, str) else (group.group, group.state_type)
+        )
+        stored = await self._read_state(name, key, after)
+        if stored.version is None:
+            return None
+        value = bytes(stored.state)
+        return state_type.decode(stored.version, value) if state_type else json.loads(value)
+
+    async def _read_state(self, group: str, key: str, after: Published | None) -> _wire.KeyState:
+        query = {"key": key} | ({"after": f"{after.topic}@{after.offset}"} if after else {})
+        path = f"/v1/groups/{quote(group, safe='')}"
+        deadline = time.monotonic() + self._timeout
+        get = partial(
+            self._transport.request, "GET", deadline=deadline, wait=_WAIT_MAX if after else 0
+        )
+        async with self._admit([], self._asks if after else self._requests, deadline):
+            while True:
+                try:
+                    return await get(f"{path}/state?{urlencode(query)}", None, _wire.KeyState)
+                except Refused as refused:
+                    if refused.code == _NOT_FOUND:
+                        # A misspelled group has the same code as a key without a state.
+                        await get(path, None, _wire.Response)
+                        return _wire.KeyState()
+                    if refused.code != _NOT_YET:
+                        raise
+                    if deadline < time.monotonic() + _WAIT_MAX:
+                        raise Unavailable(str(refused), False) from None
+
+    @asynccontextmanager
+    async def _admit(
+        self, events: Sequence[Event | RawEvent], slots: asyncio.Semaphore, deadline: float
+    ) -> AsyncIterator[None]:
+        """Registers the schemas of the events, and holds one of the slots."""
+        try:
+            # A failed registration gets a moment to tell its own reason.
+            async with asyncio.timeout(deadline - time.monotonic() + 0.1):
+                for model in {type(event) for event in events if isinstance(event, Event)}:
+                    await self._schemas.register_publisher(model, deadline)
+                await slots.acquire()
+        except TimeoutError:
+            raise Unavailable(
+                "nothing was sent, because earlier requests still wait", False
+            ) from None
+        except Unavailable as error:
+            raise Unavailable(f"no event was sent; for its schema, {error}", False) from None
+        try:
+            yield
+        finally:
+            slots.release()
+
+    async def _post(
+        self,
+        new: _wire.NewEvent | list[_wire.NewEvent],
+        expected: type[Body],
+        deadline: float,
+        query: Callable[[], str] | None = None,
+    ) -> Body:
+        headers = _tracing.headers_of_request()
+        if isinstance(new, list):
+            topic, body = new[0].topic, _encoder.encode_lines(new)
+            headers["content-type"] = "application/x-ndjson"
+        else:
+            topic, body = new.topic, _encoder.encode(new)
+
+        def path() -> str:
+            return f"/v1/topics/{quote(topic, safe='')}/events{query() if query else ''}"
+
+        post = partial(
+            self._transport.request, "POST", deadline=deadline, wait=_WAIT_MAX if query else 0
+        )
+        try:
+            return await post(path, body, expected, headers=headers)
+        except Refused as refused:
+            if refused.code != _NO_TOPIC:
+                raise
+        await post("/v1/topics", _encoder.encode({"name": topic}), _wire.Response)
+        return await post(path, body, expected, headers=headers)
+
+
+def _decode_reply(request: Request[Reply], id: str, encoded: bytes) -> Reply:
+    adapter = reply_adapter(type(request))
+    try:
+        reply: Reply = adapter.validate_json(encoded) if adapter else json.loads(encoded)
+    except ValueError as error:
+        raise AskError(id, f"its reply cannot be decoded: {describe(error)}") from error
+    return reply
+
+
+def _new_id() -> str:
+    """A UUIDv7, whose time lets `tidings event` find old events. Python has one only from 3.14."""
+    high = (time.time_ns() // 1_000_000) << 16 | 0x7000 | secrets.randbits(12)
+    return str(UUID(int=high << 64 | 0b10 << 62 | secrets.randbits(62)))

@@ -1,0 +1,78 @@
+"""The errors that the library raises."""
+
+from collections.abc import Mapping
+
+
+class TidingsError(Exception):
+    """The base of all errors of the library."""
+
+
+class PlanError(TidingsError):
+    """An event type or a service is declared in a way that cannot work."""
+
+
+class ServiceError(TidingsError):
+    """A service is not running, or has kept crashing for longer than its `escalate_after`."""
+
+
+class UnreadableState(TidingsError):
+    """A stored state has a newer version than this program, or does not fit its type."""
+
+
+class Refused(TidingsError):
+    """A node has refused a request, and would refuse it again.
+
+    Attributes:
+        status: The HTTP status.
+        code: The stable code, such as `T0129`. It is empty if a proxy has answered.
+        fields: The fault of each field that breaks a schema, by pointers such as `#/data/grams`.
+    """
+
+    def __init__(
+        self, message: str, status: int = 0, code: str = "", fields: Mapping[str, str] | None = None
+    ) -> None:
+        super().__init__(message)
+        self.status = status
+        self.code = code
+        self.fields = fields or {}
+
+
+class Unavailable(TidingsError):
+    """No node has confirmed a request in time.
+
+    Attributes:
+        is_outcome_unknown: A node may have carried out the request. An event with an `id` can
+            safely be published again.
+    """
+
+    def __init__(self, message: str, is_outcome_unknown: bool = True) -> None:
+        super().__init__(message)
+        self.is_outcome_unknown = is_outcome_unknown
+
+
+class AskError(TidingsError):
+    """The event of an `ask` is stored, but the caller gets no usable reply.
+
+    Attributes:
+        event_id: The id of the stored event.
+    """
+
+    def __init__(self, event_id: str, reason: str) -> None:
+        super().__init__(event_id, reason)
+        self.event_id = event_id
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"the event {self.event_id} is stored, but {self.reason}"
+
+
+class AskTimeout(AskError):
+    """The event is not handled yet. Ask again with `id=error.event_id` to wait for its reply."""
+
+
+class NoReply(AskError):
+    """The group has settled the event without a reply."""
+
+
+class DeadLettered(AskError):
+    """The event has become a dead letter."""

@@ -1,0 +1,160 @@
+"""Event types are Pydantic models with a topic, a name and a key."""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from types import EllipsisType
+from typing import Any, ClassVar, Generic, TypeVar
+
+from msgspec import Raw
+from pydantic import BaseModel, ConfigDict, TypeAdapter
+from pydantic_core import to_json
+
+from ._wire import NewEvent
+from .errors import PlanError
+
+Reply = TypeVar("Reply")
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """The arguments of an event's class."""
+
+    topic: str
+    type: str
+    key: str | Callable[[Any], object] | None
+    has_schema: bool
+
+
+class Event(BaseModel):
+    """The base of event types.
+
+    Example:
+        class OrderPaid(tidings.Event, topic="orders", type="order.paid.v1", key="order_id"):
+            order_id: str
+            cents: int
+
+    Events with equal keys are handled in order. `key` is the name of a field, a function of the
+    event, or `None` for events without an order. A class without arguments only shares its fields.
+
+    The JSON Schema of the model is registered, so that nodes refuse wrong events. Pass
+    `schema=False` to let them accept all events, such as `"5"` for an `int`.
+    """
+
+    # JSON has no NaN, so Pydantic would write it as null.
+    model_config = ConfigDict(allow_inf_nan=False)
+
+    __declaration__: ClassVar[Declaration | None] = None
+
+    def __init_subclass__(
+        cls,
+        *,
+        topic: str | None = None,
+        type: str | None = None,
+        key: str | Callable[[Any], object] | EllipsisType | None = ...,
+        schema: bool = True,
+        **config: Any,
+    ) -> None:
+        super().__init_subclass__(**config)
+        if topic and type and not isinstance(key, EllipsisType):
+            cls.__declaration__ = Declaration(topic, type, key, schema)
+        elif topic or type or key is not ...:
+            raise PlanError(
+                f"{cls.__name__} needs topic, type and key; write key=None if it needs no order"
+            )
+
+    @classmethod
+    def __pydantic_init_subclass__(cls, **arguments: Any) -> None:
+        key = arguments.get("key")
+        if isinstance(key, str) and key not in cls.model_fields:
+            raise PlanError(f"the key {key!r} is no field of {cls.__name__}")
+
+
+class Request(Event, Generic[Reply]):
+    """An event whose handler returns a reply, which the caller of `ask` gets.
+
+    Example:
+        class Cancel(tidings.Request[Verdict], topic="orders", type="order.cancel.v1", key="id"):
+            id: str
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class RawEvent:
+    """An event to publish without a class. `data` is written as JSON, unless it is `bytes`."""
+
+    topic: str
+    type: str
+    data: object
+    key: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AnyEvent:
+    """The event of a catch-all handler. The context has its topic, type and key."""
+
+    payload: bytes
+
+    def json(self) -> Any:
+        """The decoded payload. Raises `ValueError` if the payload is not JSON."""
+        return json.loads(self.payload)
+
+
+class Timer(BaseModel):
+    """A timer that is due, with the key and the name under which it was set."""
+
+    key: str
+    name: str
+    due_ms: int
+
+    @property
+    def due(self) -> datetime:
+        """The time for which it was set. Its handler never starts earlier."""
+        return datetime.fromtimestamp(self.due_ms / 1000, UTC)
+
+
+def declaration_of(model: type[object]) -> Declaration:
+    """The declaration of an event type. Raises `PlanError` for any other class."""
+    declaration = getattr(model, "__declaration__", None)
+    if not isinstance(declaration, Declaration):
+        raise PlanError(f"{model!r} is no tidings.Event with a topic, a type and a key")
+    return declaration
+
+
+@cache
+def reply_adapter(model: type) -> TypeAdapter[Any] | None:
+    """The adapter for the replies of a `Request`."""
+    for base in model.__mro__:
+        generic = getattr(base, "__pydantic_generic_metadata__", None)
+        if generic and generic["origin"] is Request:
+            return TypeAdapter(generic["args"][0])
+    return None
+
+
+def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] | None) -> NewEvent:
+    """The event as a node takes it. Raises `ValueError` if it cannot be written as JSON."""
+    if isinstance(event, RawEvent):
+        new = NewEvent(event.topic, event.type, event.key, id)
+        if isinstance(event.data, bytes):
+            new.data_base64 = event.data
+        else:
+            new.data = Raw(to_json(event.data))
+    else:
+        declared = declaration_of(type(event))
+        data = Raw(event.model_dump_json(by_alias=True))
+        new = NewEvent(declared.topic, declared.type, _key_of(event, declared), id, data)
+    if headers:
+        new.headers = list(headers.items())
+    return new
+
+
+def _key_of(event: Event, declared: Declaration) -> str | None:
+    if isinstance(declared.key, str):
+        # A node compares the key with the JSON of its field, which for an enum is not its `str`.
+        dumped = event.model_dump(mode="json", include={declared.key}, by_alias=False)
+        key = dumped.get(declared.key, getattr(event, declared.key))
+    else:
+        key = declared.key(event) if declared.key else None
+    return None if key is None else str(key)

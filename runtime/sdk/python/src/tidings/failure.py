@@ -1,0 +1,69 @@
+"""The exceptions with which a handler decides the fate of its event.
+
+Any other exception retries the event with back-off, until its attempts are used up.
+"""
+
+from dataclasses import dataclass
+
+from pydantic import ValidationError
+
+from .duration import Duration, millis
+
+_MESSAGE_CHARS_MAX = 2000
+_CAUSES_MAX = 5
+
+
+class Fatal(Exception):
+    """The event becomes a dead letter at once, because no retry can succeed."""
+
+
+class Skip(Exception):
+    """The event is acknowledged, but its emitted events, state and timers are discarded."""
+
+
+class RetryIn(Exception):
+    """The event comes again after `delay`, or after a day at the latest, and uses no attempt.
+
+    Later events of its key wait. The `wait_limit` of the handler ends the waiting.
+    """
+
+    def __init__(self, delay: Duration, reason: str = "the handler has asked to wait") -> None:
+        super().__init__(reason)
+        self.delay_ms = millis(delay)
+
+
+@dataclass(frozen=True, slots=True)
+class FinalError:
+    """Why an event becomes a dead letter.
+
+    Attributes:
+        reason: `fatal`, `attempts_exhausted`, `waited_too_long` or `process_crashed`.
+        error: The text of the last error.
+    """
+
+    reason: str
+    error: str
+
+
+def describe(error: BaseException) -> str:
+    """The error and its causes in one line, as operators see it."""
+    parts: list[str] = []
+    cause: BaseException | None = error
+    while cause is not None and len(parts) < _CAUSES_MAX:
+        parts.append(_describe_one(cause))
+        cause = cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__
+    # A file name can bring half of a surrogate pair into a message, which JSON cannot hold.
+    return ": ".join(parts)[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+
+
+def _describe_one(error: BaseException) -> str:
+    if isinstance(error, ValidationError):
+        # Pydantic's own text quotes the input, which may be personal data.
+        return "; ".join(
+            f"{'.'.join(map(str, fault['loc'])) or error.title}: {fault['msg']}"
+            for fault in error.errors()
+        )
+    name, text = type(error).__name__, str(error)
+    if not text:
+        return name
+    return text if isinstance(error, Fatal | Skip | RetryIn) else f"{name}: {text}"

@@ -1,0 +1,183 @@
+"""The plan of a service: its handlers, resources and tasks, and its rules for failures."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeAlias, TypedDict
+
+from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE
+from .cx import Cx
+from .duration import Duration, millis
+from .errors import PlanError
+from .state import StateType
+from .supervision import Resource, Restart
+
+Next: TypeAlias = Callable[[], Awaitable[None]]
+Hook: TypeAlias = Callable[[Cx, Next], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """Exponential back-off, for a number of `attempts` that includes the first one.
+
+    Each delay is random, between zero and a limit that doubles from `first` to `last`. Their
+    defaults are 0.1 s and 30 s.
+    """
+
+    first: Duration | None = None
+    last: Duration | None = None
+    attempts: int = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """The most handlers that run at once and that start in a second, across all processes."""
+
+    concurrency: int | None = None
+    per_second: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """A batch starts with `size` events, at most 256, or when its oldest has waited for `wait`."""
+
+    size: int = 64
+    wait: Duration = 0
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The keyword arguments of a handler's decorator.
+
+    Attributes:
+        timeout: After this time, a call is cancelled and its attempt has failed.
+        retry: The attempts of an event, and the delays between them.
+        wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
+        on_max_attempts: The fate of an event after its last attempt or its wait limit. With
+            `pause_key`, its key waits for an operator. The default is `dead_letter`.
+    """
+
+    timeout: Duration
+    retry: Retry
+    wait_limit: Duration
+    on_max_attempts: Literal["dead_letter", "pause_key"]
+
+
+@dataclass(frozen=True, slots=True)
+class Function:
+    """A function of the user, with the part of the offered arguments that it takes."""
+
+    call: Callable[..., Any]
+    taken: slice
+    is_async: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """A function for the events of a topic or a pattern. A catch-all has no `event_type`."""
+
+    function: Function
+    topic: str
+    event_type: str | None
+    model: type
+    decode: Callable[[bytes], object]
+    is_batch: bool
+    timeout: float
+    options: HandlerOptions
+
+    def reads(self, topic: str) -> bool:
+        """Whether the topic or the pattern of the handler matches."""
+        if self.topic.endswith("*"):
+            return topic.startswith(self.topic[:-1])
+        return topic == self.topic
+
+    def policy(self) -> dict[str, object]:
+        """The options that the node applies."""
+        retry = self.options.get("retry", Retry())
+        return {
+            "retry": {
+                "first_ms": _optional_millis(retry.first),
+                "last_ms": _optional_millis(retry.last),
+                "attempts": retry.attempts,
+            },
+            "wait_limit_ms": _optional_millis(self.options.get("wait_limit")),
+            "on_max_attempts": self.options.get("on_max_attempts"),
+        }
+
+
+@dataclass(slots=True)
+class Plan:
+    """Everything that a service has declared. The node checks `options` and the policies."""
+
+    group: str
+    workers: int
+    state_type: StateType | None
+    escalate_after: float
+    options: dict[str, object]
+    handlers: list[Handler] = field(default_factory=list)
+    # By the name of the timer. `None` takes all other names.
+    timers: dict[str | None, Handler] = field(default_factory=dict)
+    reactions: dict[type, Function] = field(default_factory=dict)
+    hooks: list[Hook] = field(default_factory=list)
+    resources: list[Resource[Any]] = field(default_factory=list)
+    tasks: list[tuple[Callable[[], Awaitable[object]], Restart]] = field(default_factory=list)
+
+    def add_handler(self, handler: Handler) -> None:
+        """Raises `PlanError` if the events have a handler already."""
+        for other in self.handlers:
+            if (other.topic, other.event_type) == (handler.topic, handler.event_type):
+                events = f"{handler.event_type or 'all events'} in {handler.topic}"
+                raise PlanError(f"{self.group} has two handlers for {events}")
+        self.handlers.append(handler)
+
+    def add_timer(self, name: str | None, handler: Handler) -> None:
+        """Raises `PlanError` if the handler does not fit the service or its other timers."""
+        if self.state_type is None:
+            raise PlanError(f"{self.group} needs `state=` to have timers")
+        if name in self.timers:
+            raise PlanError(f"{self.group} has two handlers for the timer {name!r}")
+        if any(other.policy() != handler.policy() for other in self.timers.values()):
+            raise PlanError(f"the timers of {self.group} can differ only in their timeouts")
+        self.timers[name] = handler
+
+    def find(self, topic: str, event_type: str) -> Handler | None:
+        """Chooses as the node does: the first handler of the type, or else the first catch-all."""
+        if topic.startswith(TIMER_TOPIC_PREFIX):
+            return None
+        for wanted in (event_type, None):
+            for handler in self.handlers:
+                if handler.event_type == wanted and handler.reads(topic):
+                    return handler
+        return None
+
+    def handles_timer(self, name: str) -> bool:
+        """Whether a timer with this name would find a handler."""
+        return name in self.timers or None in self.timers
+
+    def to_json(self) -> dict[str, object]:
+        """The plan in a request for a lease. Raises `PlanError` if it is incomplete."""
+        if not self.handlers:
+            raise PlanError(f"{self.group} has no handler of events")
+        # To the node, all timers are one type with one handler.
+        handlers = self.handlers + list(self.timers.values())[:1]
+        if unhandled := self.reactions.keys() - {handler.model for handler in handlers}:
+            name = unhandled.pop().__name__
+            raise PlanError(
+                f"{self.group} reacts to dead letters of {name}, but has no handler for it"
+            )
+        return self.options | {
+            "workers": self.workers,
+            "state_version": self.state_type.version if self.state_type else None,
+            "handlers": [
+                {
+                    "topic": None if handler.event_type == TIMER_TYPE else handler.topic,
+                    "type": handler.event_type,
+                    "batch": handler.is_batch,
+                    "on_dead_letter": handler.model in self.reactions,
+                    **handler.policy(),
+                }
+                for handler in handlers
+            ],
+        }
+
+
+def _optional_millis(duration: Duration | None) -> int | None:
+    return None if duration is None else millis(duration)

@@ -1,0 +1,336 @@
+"""A service is a consumer group with handlers, which decorators add."""
+
+import inspect
+import math
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import asdict
+from typing import Any, Generic, Literal, TypeVar, Unpack, get_args, overload
+
+from pydantic import TypeAdapter
+
+from ._consumer import Consumer
+from ._signature import bind, event_of, name_of
+from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE
+from .client import AsyncClient, Published
+from .duration import Duration, millis, seconds
+from .errors import PlanError, ServiceError
+from .event import AnyEvent, Event, RawEvent, Timer, declaration_of
+from .failure import describe
+from .instance import lifespan
+from .plan import Batching, Function, Handler, HandlerOptions, Hook, Limit, Plan, Retry
+from .state import State, StateType
+from .supervision import Resource, Restart, Value
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_Hook = TypeVar("_Hook", bound=Hook)
+_Task = TypeVar("_Task", bound=Callable[[], Awaitable[object]])
+
+_EVENT_FORMS = {"(event, cx)": slice(0, 2), "(event)": slice(0, 1)}
+_BATCH_FORMS = {"(batch)": slice(0, 1)}
+_TIMER_FORMS = {"(timer, cx)": slice(0, 2), "(cx)": slice(1, 2)}
+_REACTION_FORMS = {"(event, error, cx)": slice(0, 3), "(event, error)": slice(0, 2)}
+
+
+class Service(Generic[State]):
+    """A consumer group with its handlers. All processes that run it share its events.
+
+    Args:
+        group: The durable name under which the cluster keeps positions, state and dead letters.
+        workers: The number of keys that this process handles concurrently, from 1 to 1,024.
+        state: Gives each key a state of this type, which can be any type that Pydantic knows.
+        initial: Makes the state of a new key. The default calls `state` without arguments.
+        version: Raise it whenever the type of the state changes. An older process never gets
+            a newer state.
+        upgrade: Makes a state from an older version and its decoded JSON. By default that JSON
+            is validated as the current type.
+        start: Where a new group starts to read.
+        timeout: The default timeout of the handlers.
+        retry: The default retries of the handlers.
+        limit: Limits the handlers of the whole group.
+        limit_per_key_prefix: A separator and a limit for each tenant. With `":"`, the tenant
+            of the key `acme:17` is `acme`.
+        batch: The size and the wait of batches.
+        broadcast: Gives every event to each process, for example for a cache in memory.
+        propagate: Headers that emitted events inherit from the handled event.
+        ignore: Event types that are acknowledged on purpose without a handler.
+        escalate_after: Ends the process if a resource or a task keeps crashing for this long.
+            By default they restart for ever.
+    """
+
+    def __init__(
+        self,
+        group: str,
+        *,
+        workers: int = 8,
+        state: type[State] | None = None,
+        initial: Callable[[], State] | None = None,
+        version: int = 1,
+        upgrade: Callable[[int, Any], State] | None = None,
+        start: Literal["earliest", "latest"] = "earliest",
+        timeout: Duration = 30,
+        retry: Retry | None = None,
+        limit: Limit | None = None,
+        limit_per_key_prefix: tuple[str, Limit] | None = None,
+        batch: Batching | None = None,
+        broadcast: bool = False,
+        propagate: Iterable[str] = (),
+        ignore: Iterable[str] = (),
+        escalate_after: Duration = math.inf,
+    ) -> None:
+        if not re.fullmatch(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*", group):
+            raise PlanError(f"the group {group!r} may have only a-z, 0-9, _, - and single dots")
+        self.group = group
+        self.state_type: StateType[State] | None = None
+        if state is not None:
+            self.state_type = StateType(TypeAdapter(state), initial or state, version, upgrade)
+            _check_initial(group, self.state_type)
+        elif initial or upgrade or version != 1:
+            raise PlanError(f"{group} needs `state=` to have initial, version or upgrade")
+        options: dict[str, object] = {
+            "from": start,
+            "broadcast": broadcast,
+            "propagate": _names(propagate),
+            "ignore": _names(ignore),
+        }
+        if limit:
+            options["limit"] = asdict(limit)
+        if limit_per_key_prefix:
+            separator, tenant_limit = limit_per_key_prefix
+            options["limit_per_key_prefix"] = {"separator": separator, **asdict(tenant_limit)}
+        if batch:
+            options["batch"] = {"size": batch.size, "wait_ms": millis(batch.wait)}
+        self._plan = Plan(group, workers, self.state_type, seconds(escalate_after), options)
+        self._defaults = HandlerOptions(timeout=timeout, retry=retry or Retry())
+        self._consumer: Consumer | None = None
+
+    @overload
+    def on(self, function: _Function, /) -> _Function: ...
+
+    @overload
+    def on(
+        self, /, *, topic: str | None = None, **options: Unpack[HandlerOptions]
+    ) -> Callable[[_Function], _Function]: ...
+
+    def on(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        topic: str | None = None,
+        **options: Unpack[HandlerOptions],
+    ) -> Any:
+        """Adds a handler, whose first annotation gives the event type.
+
+        Example:
+            @catalog.on(timeout=10)
+            async def paid(event: OrderPaid, cx: tidings.Cx) -> None:
+                cx.emit(StockTaken(order_id=event.order_id))
+
+        A return acknowledges the event, and the value is the reply for `ask`. An exception
+        retries the event, unless it is `Fatal` or `Skip`. Events come at least once.
+
+        The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
+        runs in a thread. `topic` replaces the topic of the type, and can be a pattern.
+        """
+
+        def add(function: _Function) -> _Function:
+            model, is_batch = event_of(function)
+            if model is None:
+                raise PlanError(
+                    f"annotate the first parameter of {name_of(function)} with its event"
+                )
+            declared = declaration_of(model)
+            bound = bind(function, _BATCH_FORMS if is_batch else _EVENT_FORMS)
+            handler = self._handler(
+                bound, topic or declared.topic, declared.type, model, is_batch, options
+            )
+            self._open_plan().add_handler(handler)
+            return function
+
+        return add(function) if function else add
+
+    def on_any(
+        self, topics: str, **options: Unpack[HandlerOptions]
+    ) -> Callable[[_Function], _Function]:
+        """Adds a handler of `AnyEvent` or `Batch[AnyEvent]` for events that no other handler takes.
+
+        `topics` is a name, or a pattern such as `orders.*` or `*` that includes later topics.
+        """
+
+        def add(function: _Function) -> _Function:
+            model, is_batch = event_of(function)
+            if model not in (AnyEvent, Any, object, None):
+                raise PlanError(f"{name_of(function)} must take an AnyEvent, or use on(topic=...)")
+            bound = bind(function, _BATCH_FORMS if is_batch else _EVENT_FORMS)
+            self._open_plan().add_handler(
+                self._handler(bound, topics, None, AnyEvent, is_batch, options)
+            )
+            return function
+
+        if not isinstance(topics, str):
+            raise PlanError('write @service.on_any("*"), or name other topics')
+        return add
+
+    def timer(
+        self, name: str | None = None, **options: Unpack[HandlerOptions]
+    ) -> Callable[[_Function], _Function]:
+        """Adds the handler of a timer, which takes `(cx)` or `(timer, cx)`.
+
+        Without a name, it gets the timers that have no handler of their own. All timers of a
+        service have the same options, except for `timeout`.
+        """
+
+        def add(function: _Function) -> _Function:
+            bound = bind(function, _TIMER_FORMS)
+            handler = self._handler(
+                bound, TIMER_TOPIC_PREFIX + self.group, TIMER_TYPE, Timer, False, options
+            )
+            self._open_plan().add_timer(name, handler)
+            return function
+
+        if not isinstance(name, str | None):
+            raise PlanError('write @service.timer("name"), or @service.timer() for all names')
+        return add
+
+    def on_dead_letter(self, reaction: _Function) -> _Function:
+        """Adds a reaction that runs right before an event becomes a dead letter.
+
+        It takes `(event: YourEvent, error: FinalError, cx)`, and gets no state. Its emitted events
+        are stored with the dead letter. If it fails, the dead letter is stored alone.
+        """
+        model, _ = event_of(reaction)
+        if model is None:
+            raise PlanError(f"annotate the first parameter of {name_of(reaction)} with its event")
+        if model in self._plan.reactions:
+            raise PlanError(f"{self.group} has two reactions to dead letters of {model.__name__}")
+        self._open_plan().reactions[model] = bind(reaction, _REACTION_FORMS)
+        return reaction
+
+    def around(self, hook: _Hook) -> _Hook:
+        """Runs a hook around each call of a handler, for metrics and error reporting.
+
+        Example:
+            @catalog.around
+            async def measure(cx: tidings.Cx, call_next: tidings.Next) -> None:
+                with DURATION.labels(cx.event_type).time():
+                    await call_next()
+
+        If the hook returns, the event is acknowledged, also if the hook has caught an exception.
+        The first hook is the outermost. For a batch, it gets the context of the first event.
+        """
+        self._open_plan().hooks.append(hook)
+        return hook
+
+    def resource(self, generator: Callable[[], AsyncIterator[Value]]) -> Resource[Value]:
+        """Opens a value before the first event, and closes it after the last event.
+
+        Example:
+            @catalog.resource
+            async def pool() -> AsyncIterator[asyncpg.Pool]:
+                async with asyncpg.create_pool(DATABASE_URL) as opened:
+                    yield opened
+
+        Handlers use `pool.value`. A failed start is repeated with a back-off of at most 10 s.
+        Meanwhile the service is not ready, and its events go to other processes.
+        """
+        if not inspect.isasyncgenfunction(generator):
+            raise PlanError(f"the resource {name_of(generator)} must be an `async def` that yields")
+        resource: Resource[Value] = Resource(generator)
+        self._open_plan().resources.append(resource)
+        return resource
+
+    @overload
+    def task(self, function: _Task, /) -> _Task: ...
+
+    @overload
+    def task(self, /, *, restart: Restart = "permanent") -> Callable[[_Task], _Task]: ...
+
+    def task(
+        self,
+        function: Callable[[], Awaitable[object]] | None = None,
+        /,
+        *,
+        restart: Restart = "permanent",
+    ) -> Any:
+        """Runs an `async def` without arguments beside the handlers, until the service stops.
+
+        A `permanent` task restarts whenever it ends, a `transient` task only after an exception,
+        and a `temporary` task never. The back-off is at most 10 s.
+        """
+
+        def add(function: _Task) -> _Task:
+            if not bind(function, {"no arguments": slice(0, 0)}).is_async:
+                raise PlanError(f"the task {name_of(function)} must be an `async def`")
+            self._open_plan().tasks.append((function, restart))
+            return function
+
+        if restart not in get_args(Restart):
+            raise PlanError(f"restart is {restart!r}, but it must be one of {get_args(Restart)}")
+        return add(function) if function else add
+
+    def lifespan(self, app: object = None) -> AbstractAsyncContextManager[None]:
+        """Runs the service inside a web server: `FastAPI(lifespan=service.lifespan)`."""
+        return lifespan(self)(app)
+
+    def ready(self) -> bool:
+        """Whether the service is a working member of its group, for a readiness probe.
+
+        A broadcast service is ready only after it has handled the events from before its start.
+        """
+        return self._consumer is not None and self._consumer.is_ready
+
+    @property
+    def client(self) -> AsyncClient:
+        """The client of the running service. Raises `ServiceError` if it does not run."""
+        if self._consumer is None:
+            raise ServiceError(f"{self.group} is not running; start it, or use a tidings.Client")
+        return self._consumer.process.client
+
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Published:
+        """Publishes an event with `client`, for example in a route of the web server."""
+        return await self.client.publish(event, id=id, headers=headers)
+
+    def _open_plan(self) -> Plan:
+        if self._consumer:
+            raise PlanError(f"{self.group} cannot be changed while it runs")
+        return self._plan
+
+    def _handler(
+        self,
+        function: Function,
+        topic: str,
+        event_type: str | None,
+        model: Any,
+        is_batch: bool,
+        options: HandlerOptions,
+    ) -> Handler:
+        if unknown := options.keys() - HandlerOptions.__optional_keys__:
+            raise PlanError(f"a handler has no option {min(unknown)!r}")
+        options = self._defaults | options
+        timeout = seconds(options["timeout"])
+        if timeout <= 0:
+            raise PlanError(f"the timeout of {name_of(function.call)} must be above 0")
+        decode = AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
+        return Handler(function, topic, event_type, model, decode, is_batch, timeout, options)
+
+
+def _names(names: Iterable[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
+def _check_initial(group: str, state_type: StateType) -> None:
+    try:
+        state_type.encode(state_type.initial())
+    except Exception as error:
+        raise PlanError(
+            f"{group} cannot make the state of a new key, so it needs defaults for all fields, "
+            f"or `initial=`: {describe(error)}"
+        ) from error

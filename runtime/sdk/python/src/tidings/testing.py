@@ -1,0 +1,309 @@
+"""A real node for tests of whole services, and a context for tests of single handlers."""
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from time import monotonic
+from typing import Protocol, Self, TypeVar
+from uuid import uuid4
+
+import aiohttp
+import msgspec
+
+from ._transport import Body
+from ._wire import Delivery, Response, StoredEvent
+from .client import AsyncClient, Group
+from .cx import Cx, Scope
+from .duration import Duration, millis
+from .errors import Refused, ServiceError
+from .event import AnyEvent, Event, RawEvent, declaration_of
+from .instance import Instance, Runnable
+from .state import State
+
+__all__ = ["DeadLetter", "StartNode", "TestCx", "TestNode"]
+
+_Event = TypeVar("_Event", bound=Event)
+
+_PROCESS_TIMEOUT = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """An event that a group has given up. `reason` is a word such as `fatal` or `undecodable`."""
+
+    topic: str
+    offset: int
+    event_id: str
+    event_type: str
+    key: str
+    event: AnyEvent
+    reason: str
+    error: str
+    attempts: int
+
+
+class _EventPage(Response):
+    events: list[StoredEvent]
+    next: int
+
+
+class _StoredDeadLetter(msgspec.Struct):
+    topic: str
+    reason: str
+    message: str
+    attempts: int
+    event: StoredEvent
+
+
+class _DeadLetterPage(Response):
+    dead_letters: list[_StoredDeadLetter]
+    next: str | None = None
+
+
+class TestNode(AsyncClient):
+    """A client of an empty node whose clock can jump. With pytest, use `tidings_node`.
+
+    Example:
+        async with await TestNode.start(ordering) as node:
+            await node.publish(Requested(order_id="7"))
+            await node.advance(minutes=2)
+
+    The node is the binary in `TIDINGS_BIN`, or `tidings` on the `PATH`.
+    """
+
+    __test__ = False
+
+    def __init__(self, url: str, repeats_every_event: bool) -> None:
+        super().__init__(server=url, token="", ca_file="")
+        self.url = url
+        self._repeats_every_event = repeats_every_event
+        self._node = AsyncExitStack()
+        self._instances = AsyncExitStack()
+
+    @classmethod
+    async def start(cls, *services: Runnable, repeat_every_event: bool = False) -> Self:
+        """Starts a node and the services, and waits until they are ready.
+
+        With `repeat_every_event`, each handler is called twice and its first outcome is
+        discarded, as after a crash. That reveals handlers that are not idempotent.
+        """
+        async with AsyncExitStack() as stack:
+            node = cls(await stack.enter_async_context(_serve()), repeat_every_event)
+            stack.push_async_callback(node.stop_services)
+            if services:
+                await node.start_services(*services)
+            node._node = stack.pop_all()
+        return node
+
+    async def start_services(self, *services: Runnable) -> None:
+        """Starts a further instance with these services, and waits until it is ready."""
+        instance = Instance(*services, server=self.url, token="", ca_file="", drain_timeout=1)
+        instance._repeats_every_event = self._repeats_every_event
+        await self._instances.enter_async_context(instance)
+        await instance.wait_until_ready()
+
+    async def stop_services(self) -> None:
+        """Stops all services, for example to start their next version on the same data."""
+        await self._instances.aclose()
+
+    async def close(self) -> None:
+        """Stops the services and the node, and deletes its data."""
+        await super().close()
+        await self._node.aclose()
+
+    async def advance(
+        self,
+        seconds: Duration = 0,
+        *,
+        minutes: float = 0,
+        hours: float = 0,
+        days: float = 0,
+        timeout: Duration = 25,
+    ) -> None:
+        """Moves the clock, and waits for each timer, retry and scheduled event on the way.
+
+        Raises `TimeoutError` with the open events if that takes more real time than `timeout`.
+        """
+        ms = millis(seconds) + millis(timedelta(minutes=minutes, hours=hours, days=days))
+        body = {"ms": ms, "wait_ms": millis(timeout)}
+        limit = aiohttp.ClientTimeout(millis(timeout) / 1000 + _PROCESS_TIMEOUT)
+        # The transport would repeat a failed request, and so move the clock twice.
+        async with aiohttp.request(
+            "POST", f"{self.url}/v1/test/advance", json=body, timeout=limit
+        ) as response:
+            answer = await response.json(content_type=None)
+        if answer.get("code") == "T0340":
+            raise TimeoutError(answer["detail"])
+        if not response.ok:
+            raise Refused(answer["detail"], response.status, answer["code"])
+
+    async def wait_until_settled(self) -> None:
+        """Waits until each event is settled, or waits for a later time."""
+        await self.advance()
+
+    async def published(self, model: type[_Event]) -> list[_Event]:
+        """All stored events of a type in order, including emitted events."""
+        declared = declaration_of(model)
+        path = f"/v1/topics/{declared.topic}/events?limit=10000"
+        try:
+            page = await self._get(path, _EventPage)
+        except Refused as refused:
+            if refused.status == 404:
+                return []
+            raise
+        events: list[StoredEvent] = []
+        while page.events:
+            events += [event for event in page.events if event.type == declared.type]
+            page = await self._get(f"{path}&from={page.next}", _EventPage)
+        return [model.model_validate_json(event.payload()) for event in events]
+
+    async def dead_letters(self, group: str | Group) -> list[DeadLetter]:
+        """All dead letters of a group."""
+        path = f"/v1/groups/{group if isinstance(group, str) else group.group}/dead"
+        pages = [await self._get(path, _DeadLetterPage)]
+        while after := pages[-1].next:
+            pages.append(await self._get(f"{path}?after={after}", _DeadLetterPage))
+        return [
+            DeadLetter(
+                topic=dead.topic,
+                offset=dead.event.offset,
+                event_id=dead.event.id,
+                event_type=dead.event.type,
+                key=dead.event.key,
+                event=AnyEvent(dead.event.payload()),
+                reason=dead.reason,
+                error=dead.message,
+                attempts=dead.attempts,
+            )
+            for page in pages
+            for dead in page.dead_letters
+        ]
+
+    async def _get(self, path: str, expected: type[Body]) -> Body:
+        return await self._transport.request(
+            "GET", path, None, expected, deadline=monotonic() + self._timeout
+        )
+
+
+class StartNode(Protocol):
+    """The type of the fixture `tidings_node`."""
+
+    async def __call__(self, *services: Runnable, repeat_every_event: bool = False) -> TestNode:
+        """Starts a node that ends with the test; see `TestNode.start`."""
+
+
+class TestCx(Cx[State]):
+    """A context with which a test calls a handler directly, without a node.
+
+    Example:
+        cx = TestCx(state=Order(), key="7")
+        await requested(Requested(order_id="7"), cx)
+        assert cx.timers == {"grace": timedelta(minutes=1)}
+
+    Attributes:
+        emitted: The events that were emitted without a delay.
+        scheduled: The other emitted events, each with its delay.
+    """
+
+    __test__ = False
+
+    def __init__(
+        self,
+        *,
+        state: State | None = None,
+        key: str = "",
+        event_id: str | None = None,
+        event_type: str = "test.v1",
+        topic: str = "test",
+        attempt: int = 1,
+        headers: Mapping[str, str] | None = None,
+        now: datetime | None = None,
+    ) -> None:
+        self._now = now or datetime.now(UTC)
+        delivery = Delivery(
+            topic=topic,
+            offset=0,
+            id=event_id or str(uuid4()),
+            type=event_type,
+            key=key,
+            time=self._now.isoformat(),
+            headers=tuple((headers or {}).items()),
+            attempt=attempt,
+            fence=1,
+            run=0,
+        )
+        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, set()))
+        if state is not None:
+            self._state = state
+        self.emitted: list[Event | RawEvent] = []
+        self.scheduled: list[tuple[Event | RawEvent, timedelta]] = []
+
+    def now(self) -> datetime:
+        """The fixed time of this context."""
+        return self._now
+
+    def emit(
+        self,
+        event: Event | RawEvent,
+        *,
+        delay: Duration | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        """Checks that the event can be encoded, and records it."""
+        super().emit(event, delay=delay, id=id, headers=headers)
+        if delay is None:
+            self.emitted.append(event)
+        else:
+            self.scheduled.append((event, timedelta(milliseconds=millis(delay))))
+
+    @property
+    def timers(self) -> dict[str, timedelta | None]:
+        """The delay of each timer that was set, and `None` for each timer that was cancelled."""
+        return {name: _delay(ms) for name, ms in (self._ack.timers or {}).items()}
+
+    @property
+    def expiry(self) -> timedelta | None:
+        """The delay of `expire_in`."""
+        return _delay(self._ack.expire_in_ms)
+
+    @property
+    def is_state_deleted(self) -> bool:
+        """Whether the handler has called `delete_state`."""
+        return self._ack.delete_state
+
+
+def _delay(ms: object) -> timedelta | None:
+    return timedelta(milliseconds=ms) if isinstance(ms, int) else None
+
+
+@asynccontextmanager
+async def _serve() -> AsyncIterator[str]:
+    """Runs a node, and yields its URL. The node ends when its standard input closes."""
+    name = os.getenv("TIDINGS_BIN") or "tidings"
+    binary = shutil.which(name)
+    if binary is None:
+        raise ServiceError(f"{name} was not found; put tidings on the PATH, or set TIDINGS_BIN")
+    env = {name: value for name, value in os.environ.items() if not name.startswith("TIDINGS_")}
+    pipe = asyncio.subprocess.PIPE
+    node = await asyncio.create_subprocess_exec(
+        binary, "serve", "--test", stdin=pipe, stdout=pipe, env=env
+    )
+    assert node.stdin and node.stdout
+    try:
+        line = await asyncio.wait_for(node.stdout.readline(), _PROCESS_TIMEOUT)
+        if not line:
+            raise ServiceError(f"`{binary} serve --test` has ended with code {await node.wait()}")
+        yield json.loads(line)["url"]
+    finally:
+        node.stdin.close()
+        try:
+            await asyncio.wait_for(node.wait(), _PROCESS_TIMEOUT)
+        except TimeoutError:
+            node.kill()
+            await node.wait()
