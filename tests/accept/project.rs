@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use tidings_client::{Connection, JSON};
 
 use crate::harness::{
-    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, example, number, secs, text_of,
+    Cli, Cluster, RELAXED, RUNTIME, Run, assert_contains, becomes, binary, example, number, python,
+    secs, text_of,
 };
 
 pub(crate) const FILE: &str = "tidings.project.toml";
@@ -136,6 +137,51 @@ fn a_project_runs_clients_of_the_http_api() {
     let before = pids(&cluster, "audit.1");
     cluster.run("up");
     assert_eq!(pids(&cluster, "audit"), before);
+}
+
+/// The wrapper passes no signal on, and its web server listens only after its consumer has joined. Each version has a
+/// single instance, so a restart that stops it first would leave none.
+#[test]
+#[ignore = "acceptance"]
+fn a_wrapped_client_is_ready_once_it_listens_and_outlives_a_broken_version() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let service = "protocol = 'http'\ncommand = ['./shop', '{port}']\nport = 0\nconsume = { shop = ['orders'] }";
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.shop]\n{service}"));
+    let consume = format!("{:?} consume shop --topic orders -- true", binary());
+    let serve = format!("{:?} -m http.server --bind 127.0.0.1", python("").get_program());
+    cluster.folder.write_script("shop", &format!("{consume} &\nsleep 1.2\n{serve} $1"));
+    cluster.up("").text();
+    let status = || RUNTIME.block_on(connect(&cluster, "shop.1").get("/")).unwrap().status;
+    assert_eq!(status(), 200);
+    let before = pids(&cluster, "shop");
+
+    cluster.folder.write_script(
+        "broken",
+        &format!("{serve} $PORT &\nsleep 1.2\nkill $!\necho no database\nexit 3"),
+    );
+    fs::rename(cluster.folder.join("broken"), cluster.folder.join("shop")).unwrap();
+    let told = failure(&cluster, "restart shop");
+    assert_contains(&told, "the old instances keep running: shop.2 ended with exit status: 3");
+    assert_contains(&told, "| no database");
+    assert_eq!((pids(&cluster, "shop"), status()), (before, 200));
+
+    let mut server = connect(&cluster, "shop.1");
+    assert_eq!(cluster.list("down")[0]["signal"], "TERM");
+    assert!(RUNTIME.block_on(server.get("/")).is_err(), "the children of the wrapper have ended");
+}
+
+#[test]
+#[ignore = "acceptance"]
+fn ps_follows_the_probe_of_the_project_file() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let service = "protocol = 'http'\ncommand = ['sh', '-c', 'touch warm; sleep 600']\nready = ['test', '-e', 'warm']";
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.cache]\n{service}"));
+    cluster.up("").text();
+    fs::remove_file(cluster.folder.join("warm")).unwrap();
+    assert_eq!(
+        cluster.list("ps cache")[0]["reason"],
+        "probe: `test -e warm` ended with exit status: 1"
+    );
 }
 
 mod slow {

@@ -181,6 +181,10 @@ impl From<LaunchError> for CliError {
                 let kill = command_for(&dir, &format!("tidings kill {instance}"));
                 ("T0607", format!("it keeps running: see `{logs}`; `{kill}` ends it"))
             }
+            LaunchError::SurgeFailed { log, .. } => {
+                let remedy = "if the program cannot run beside its old instances, give it a `port` or `surge = false` in the project file";
+                ("T0614", format!("{} has its output; {remedy}", log.display()))
+            }
             LaunchError::NotVoting { .. } => {
                 ("T0619", "they continue; `tidings status -w` shows how far they are".into())
             }

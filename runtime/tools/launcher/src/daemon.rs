@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use serde::Serialize;
 
 use crate::error::LaunchError;
@@ -15,6 +15,7 @@ use crate::files::write_private_file;
 use crate::name::ProcessName;
 use crate::node_lock;
 use crate::process::NodeCommand;
+use crate::ready_check::Started;
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the system may take to end a killed process.
@@ -79,6 +80,12 @@ impl Daemon {
         self.node_process().or_else(|| node_lock::owner(&self.log_file(), &self.pid_file()))
     }
 
+    /// The process with the time of its start, if it runs.
+    pub(crate) fn started(&self) -> Option<Started> {
+        let at = fs::metadata(self.pid_file()).ok()?.modified().ok()?;
+        Some(Started { pid: self.process()?.as_raw_pid().unsigned_abs(), at })
+    }
+
     /// The process that uses the data as a node. A program may need some time until it starts the node.
     pub(crate) fn node_process(&self) -> Option<Pid> {
         let lock = self.data_dir().join("LOCK");
@@ -118,6 +125,10 @@ impl Daemon {
     /// Sends a signal if it runs, and returns its process.
     pub fn signal(&self, signal: Signal) -> Result<Option<Pid>, LaunchError> {
         let Some(pid) = self.process() else { return Ok(None) };
+        if [Signal::STOP, Signal::CONT].contains(&signal) {
+            // No wrapper passes these on. The call fails if the process leads no group.
+            let _ = kill_process_group(pid, signal);
+        }
         match kill_process(pid, signal) {
             // The process ended at this moment.
             Err(rustix::io::Errno::SRCH) => Ok(None),
@@ -145,10 +156,21 @@ impl Daemon {
     }
 
     /// Waits until the process has ended, and kills it at the deadline. Returns the signal that ended it.
-    async fn wait_or_kill(&self, deadline: Instant) -> Result<&'static str, LaunchError> {
-        while self.process().is_some() {
+    ///
+    /// A wrapper such as `npm start` may end without passing SIGTERM on. Only then do its children get the signal from
+    /// here, because many programs take a second signal as the order to end at once.
+    async fn wait_or_kill(&self, pid: Pid, deadline: Instant) -> Result<&'static str, LaunchError> {
+        let has_children =
+            || test_kill_process_group(pid).is_ok() && node_lock::is_held(&self.log_file());
+        let mut is_passed_on = false;
+        while self.process().is_some() || has_children() {
             if deadline <= Instant::now() {
+                // This fails if the group is empty.
+                let _ = kill_process_group(pid, Signal::KILL);
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
                 return self.kill().await.map(|_| "KILL");
+            } else if !is_passed_on && node_lock::has_ended(pid) {
+                is_passed_on = kill_process_group(pid, Signal::TERM).is_ok();
             }
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
@@ -203,17 +225,20 @@ pub(crate) async fn stop_all(daemons: &[(Daemon, Duration)]) -> Result<Vec<Stopp
     // All at once: a node that stops waits for the other nodes to confirm its last outcomes.
     let mut terminated = Vec::new();
     for (daemon, _) in daemons {
-        terminated.push(daemon.signal(Signal::TERM)?.is_some());
+        terminated.push(daemon.signal(Signal::TERM)?);
     }
     // A suspended process reacts to no other signal until it gets this signal.
     for (daemon, _) in daemons {
         daemon.signal(Signal::CONT)?;
     }
     let mut stopped = Vec::new();
-    for ((daemon, drain_timeout), was_running) in daemons.iter().zip(terminated) {
+    for ((daemon, drain_timeout), pid) in daemons.iter().zip(terminated) {
         let deadline = began + *drain_timeout + EXIT_MARGIN;
-        let signal = if was_running { Some(daemon.wait_or_kill(deadline).await?) } else { None };
-        let duration_ms = if was_running { began.elapsed().as_millis() as u64 } else { 0 };
+        let signal = match pid {
+            Some(pid) => Some(daemon.wait_or_kill(pid, deadline).await?),
+            None => None,
+        };
+        let duration_ms = if pid.is_some() { began.elapsed().as_millis() as u64 } else { 0 };
         stopped.push(Stopped { name: daemon.name.clone(), signal, duration_ms });
     }
     Ok(stopped)

@@ -1,11 +1,12 @@
 //! Starts, scales and restarts the instances of a project, on the nodes of a cluster.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-use std::{fs, slice};
+use std::slice;
+use std::time::{Duration, Instant, SystemTime};
 
 use tidings_api::NewTopic;
 use tidings_api::routes::CreateTopic;
+use tidings_client::NodeClient;
 use tidings_config::load::{Options, load, load_from};
 use tidings_types::credential::TopicPattern;
 use tidings_types::limits::DRAIN_TIMEOUT;
@@ -19,14 +20,11 @@ use crate::instance::{self, Instance, StartRecord};
 use crate::name::InstanceName;
 use crate::process::NodeCommand;
 use crate::project::{Placement, Project, ProjectService, Protocol};
-use crate::readiness::{GROUPS_CHECK, failed_check};
+use crate::ready_check::{GROUPS_CHECK, Started, first_failure, poll_interval};
 use crate::{credentials, ports};
 
 /// Longer than the time after which an instance gives up its search for a node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A program without probes counts as ready once it has run for this time.
-const RUNNING_MIN: Duration = Duration::from_secs(1);
 
 /// A project on a cluster whose nodes run.
 pub struct Deployment<'a> {
@@ -36,10 +34,12 @@ pub struct Deployment<'a> {
     pub on_step: &'a dyn Fn(Step<'_>),
 }
 
-/// A finished step of a deployment.
+/// A step of a deployment.
 #[derive(Clone, Copy, Debug)]
 pub enum Step<'a> {
     Stopped(&'a Stopped),
+    /// This additional instance starts, to try the new version.
+    Surge(&'a InstanceName),
     /// The instance has become ready, this long after its start.
     Ready(&'a InstanceName, Duration),
     /// The credential had other permissions than the project file.
@@ -75,13 +75,13 @@ impl Deployment<'_> {
         self.withdraw_unused_credentials().await?;
         let mut wanted = Vec::new();
         for service in &self.project.services {
-            self.create_topics(service).await?;
+            create_topics(&self.cluster.client()?, service).await?;
             self.provide_credential(service).await?;
             wanted.extend(self.first_instances(service, service.n_instances));
         }
         let (mut current, mut outdated) = (Vec::new(), Vec::new());
         for (instance, record) in kept.into_iter().filter(|(instance, _)| instance.is_running()) {
-            let has_port = self.service_of(&instance)?.protocol == Protocol::Instance;
+            let has_port = self.service_of(&instance)?.has_port;
             let is_current = has_port == record.port.is_some()
                 && self.command(&instance, record.port)?.1 == record;
             if is_current { current.push(instance) } else { outdated.push(instance) }
@@ -113,7 +113,7 @@ impl Deployment<'_> {
         self.prepare_all(instances).await?;
         let mut instances = instances.to_vec();
         // A broken program then fails before a working instance is stopped.
-        instances.sort_by_key(Instance::is_running);
+        instances.sort_by_cached_key(|it| (it.name.service.clone(), it.is_running()));
         self.replace_in_turn(&instances).await
     }
 
@@ -153,20 +153,8 @@ impl Deployment<'_> {
     /// Finds a missing program or an unreachable cluster before any instance is stopped.
     async fn prepare(&self, service: &ProjectService) -> Result<(), LaunchError> {
         service.check_program()?;
-        self.create_topics(service).await?;
+        create_topics(&self.cluster.client()?, service).await?;
         self.provide_credential(service).await
-    }
-
-    /// An instance creates the topics of its groups, and a client of the HTTP API does not.
-    async fn create_topics(&self, service: &ProjectService) -> Result<(), LaunchError> {
-        if service.protocol == Protocol::Instance {
-            return Ok(());
-        }
-        let client = self.cluster.client()?;
-        for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
-            client.call(CreateTopic::request(&NewTopic { name: name.to_string() })).await?;
-        }
-        Ok(())
     }
 
     async fn provide_credential(&self, service: &ProjectService) -> Result<(), LaunchError> {
@@ -191,7 +179,44 @@ impl Deployment<'_> {
         Ok(())
     }
 
+    /// The instances of each service must be adjacent.
     async fn replace_in_turn(&self, instances: &[Instance]) -> Result<(), LaunchError> {
+        for of_service in instances.chunk_by(|a, b| a.name.service == b.name.service) {
+            let surge = self.surge_instance(of_service)?;
+            let replace = async {
+                if let Some(instance) = &surge {
+                    (self.on_step)(Step::Surge(&instance.name));
+                    // The next port of the project file may belong to another service.
+                    let has_port = self.service_of(instance)?.has_port;
+                    let launch =
+                        self.start(instance, has_port.then(|| self.free_port()).transpose()?)?;
+                    let ready = self.wait_until_ready(instance, launch, Instant::now()).await;
+                    ready.map_err(|cause| LaunchError::SurgeFailed {
+                        log: instance.daemon().log_file(),
+                        cause: Box::new(cause),
+                    })?;
+                }
+                self.stop_and_start(of_service).await
+            };
+            let replaced = replace.await;
+            self.remove(surge.as_slice()).await?;
+            replaced?;
+        }
+        Ok(())
+    }
+
+    /// An additional instance, unless the first of these instances is stopped and so can try the new version itself.
+    fn surge_instance(&self, replaced: &[Instance]) -> Result<Option<Instance>, LaunchError> {
+        let Some(first) = replaced.first().filter(|it| it.is_running()) else { return Ok(None) };
+        let service = self.service_of(first)?;
+        let last =
+            self.cluster.instances()?.into_iter().rfind(|it| it.name.service == service.name);
+        let number = last.map_or(0, |it| it.name.number).max(service.n_instances) + 1;
+        let name = InstanceName { service: service.name.clone(), number };
+        Ok(service.has_surge.then(|| Instance::new(self.cluster.dir(), name)))
+    }
+
+    async fn stop_and_start(&self, instances: &[Instance]) -> Result<(), LaunchError> {
         for instance in instances.iter().map(slice::from_ref) {
             self.stop(instance).await?;
             self.start_missing(instance).await?;
@@ -216,11 +241,9 @@ impl Deployment<'_> {
     async fn start_missing(&self, instances: &[Instance]) -> Result<(), LaunchError> {
         let (began, mut launches) = (Instant::now(), Vec::new());
         for instance in instances.iter().filter(|instance| !instance.is_running()) {
-            let has_port = self.service_of(instance)?.protocol == Protocol::Instance;
+            let has_port = self.service_of(instance)?.has_port;
             let port = has_port.then(|| self.choose_port(instance)).transpose()?;
-            let (command, record) = self.command(instance, port)?;
-            instance.write_record(&record)?;
-            launches.push((instance, instance.daemon().start(command)?));
+            launches.push((instance, self.start(instance, port)?));
         }
         let mut result = Ok(());
         for (instance, launch) in launches {
@@ -228,6 +251,12 @@ impl Deployment<'_> {
             result = result.and(ready);
         }
         result
+    }
+
+    fn start(&self, instance: &Instance, port: Option<u16>) -> Result<Launch, LaunchError> {
+        let (command, record) = self.command(instance, port)?;
+        instance.write_record(&record)?;
+        instance.daemon().start(command)
     }
 
     /// The port from the project file, or else the port of the last start, or else a free port.
@@ -241,13 +270,16 @@ impl Deployment<'_> {
         if let Some(port) = last.filter(|port| ports::listen(*port).is_ok()) {
             return Ok(port);
         }
+        self.free_port()
+    }
+
+    fn free_port(&self) -> Result<u16, LaunchError> {
         // An instance that is starting has not opened its port yet.
         let records = self.cluster.instances()?.into_iter().map(|other| other.record());
         let taken = records.filter_map(|record| record.map(|it| it.port).transpose());
         ports::choose_except(&taken.collect::<Result<Vec<_>, LaunchError>>()?)
     }
 
-    /// A client of the HTTP API has no port.
     fn command(
         &self,
         instance: &Instance,
@@ -255,22 +287,21 @@ impl Deployment<'_> {
     ) -> Result<(NodeCommand, StartRecord), LaunchError> {
         let (service, daemon) = (self.service_of(instance)?, instance.daemon());
         let file = absolute(&self.cluster.credentials_dir().join(service.name.as_str()))?;
-        let command = match port {
-            Some(port) => service.command(Placement {
-                connect: &self.cluster.instances_addresses(),
-                credential_file: &file,
-                port,
-                data_dir: &absolute(&daemon.data_dir())?,
-                log: &daemon.log_file(),
-            }),
-            None => {
-                let secret =
-                    fs::read_to_string(&file).map_err(|it| LaunchError::file(&file, it))?;
-                service.http_command(&self.cluster.servers(), secret.trim(), &daemon.log_file())
-            }
+        let connect = match service.protocol {
+            Protocol::Instance => self.cluster.instances_addresses(),
+            Protocol::Http => vec![self.cluster.servers()],
         };
+        let command = service.command(Placement {
+            connect: &connect,
+            credential_file: &file,
+            port,
+            data_dir: &absolute(&daemon.data_dir())?,
+            log: &daemon.log_file(),
+        });
+        let command = service.with_secret(command, &file)?;
         let record = StartRecord {
             port,
+            checks: service.ready_checks(port),
             drain_timeout: drain_timeout(service),
             program: service.program.clone(),
             arguments: service.arguments.clone(),
@@ -285,24 +316,20 @@ impl Deployment<'_> {
         mut launch: Launch,
         began: Instant,
     ) -> Result<(), LaunchError> {
-        let (port, dir, name) =
-            (instance.record()?.port, self.cluster.dir().to_owned(), instance.name.clone());
+        let client = self.cluster.client()?;
+        let (checks, dir, name) =
+            (instance.record()?.checks, self.cluster.dir().to_owned(), instance.name.clone());
         loop {
             // A child stops running a moment before it has a status, so only its status counts.
             let status = launch.ended()?;
-            if status.is_some() || launch.pid().is_none() && !instance.is_running() {
+            if status.is_some() || launch.pid().is_none() && instance.daemon().started().is_none() {
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceEnded { dir, instance: name, status, log });
             }
-            let check = match port {
-                Some(port) => failed_check(port).await,
-                None if RUNNING_MIN <= began.elapsed() => None,
-                None => {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    continue;
-                }
-            };
-            let Some(check) = check else {
+            let launched =
+                launch.pid().map(|pid| Started { pid, at: SystemTime::now() - began.elapsed() });
+            let Some(process) = launched.or_else(|| instance.daemon().started()) else { continue };
+            let Some(check) = first_failure(&checks, process, &client).await else {
                 (self.on_step)(Step::Ready(&name, began.elapsed()));
                 return Ok(());
             };
@@ -320,9 +347,26 @@ impl Deployment<'_> {
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceNotReady { dir, instance: name, reason, log });
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(poll_interval(&checks)).await;
         }
     }
+}
+
+/// Creates the topics that a client of the HTTP API may read. Without a library, it does not create them itself.
+///
+/// # Errors
+/// [`LaunchError::Client`].
+pub async fn create_topics(
+    client: &NodeClient,
+    service: &ProjectService,
+) -> Result<(), LaunchError> {
+    if service.protocol == Protocol::Instance {
+        return Ok(());
+    }
+    for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
+        client.call(CreateTopic::request(&NewTopic { name: name.to_string() })).await?;
+    }
+    Ok(())
 }
 
 /// The longest `node.drain_timeout` that the program may read: from `env`, or from inherited variables.

@@ -72,6 +72,8 @@ pub enum LaunchError {
     InstanceRefused { dir: PathBuf, instance: InstanceName, reason: String },
     #[error("{instance} is not ready {reason}{log}")]
     InstanceNotReady { dir: PathBuf, instance: InstanceName, reason: String, log: String },
+    #[error("the new version has failed, and the old instances keep running: {cause}")]
+    SurgeFailed { log: PathBuf, cause: Box<Self> },
 }
 
 impl LaunchError {

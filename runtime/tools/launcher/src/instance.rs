@@ -11,6 +11,7 @@ use crate::daemon::{Daemon, Stopped, stop_all};
 use crate::error::LaunchError;
 use crate::files::{file_names, make_private_dir, removed, write_private_file};
 use crate::name::{InstanceName, ProcessName};
+use crate::ready_check::ReadyCheck;
 
 /// The directory of all instances, in the directory of the cluster.
 pub(crate) const INSTANCES: &str = "instances";
@@ -27,8 +28,9 @@ pub struct Instance {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StartRecord {
-    /// The HTTP port on 127.0.0.1. A client of the HTTP API has none.
+    /// The HTTP port on 127.0.0.1. A client of the HTTP API may have none.
     pub(crate) port: Option<u16>,
+    pub(crate) checks: Vec<ReadyCheck>,
     pub(crate) drain_timeout: Duration,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,

@@ -37,6 +37,8 @@ pub mod temporary;
 
 pub mod node_lock;
 
+pub mod ready_check;
+
 pub mod daemon;
 
 pub mod project;

@@ -14,26 +14,51 @@ pub(crate) fn owner(lock: &Path, pid_file: &Path) -> Option<Pid> {
     // A node that starts at this moment would find the directory in use. So the lock is only tried
     // when the process exists, and then almost always fails.
     test_kill_process(pid).ok()?;
-    matches!(File::open(lock).ok()?.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some(pid)
+    is_held(lock).then_some(pid)
+}
+
+pub(crate) fn is_held(lock: &Path) -> bool {
+    File::open(lock)
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Whether the process was stopped by a signal.
 pub fn is_suspended(pid: Pid) -> bool {
-    let state = if cfg!(target_os = "linux") { state_in_proc(pid) } else { state_by_ps(pid) };
-    state == Some('T')
+    matches!(state_and_parent(pid.as_raw_pid().unsigned_abs()), Some(('T', _)))
+}
+
+/// Whether the process has ended, even if its parent has not noticed that yet.
+pub(crate) fn has_ended(pid: Pid) -> bool {
+    matches!(state_and_parent(pid.as_raw_pid().unsigned_abs()), None | Some(('Z', _)))
+}
+
+/// Whether a process is `ancestor`, or was started by it through any number of wrappers.
+pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
+    let parent = |&pid: &u32| {
+        state_and_parent(pid).map(|(_, parent)| parent).filter(|parent| *parent != pid)
+    };
+    std::iter::successors(Some(pid), parent).any(|pid| pid == ancestor)
+}
+
+fn state_and_parent(pid: u32) -> Option<(char, u32)> {
+    let status = if cfg!(target_os = "linux") { status_in_proc(pid) } else { status_by_ps(pid) }?;
+    let mut words = status.split_whitespace();
+    Some((words.next()?.chars().next()?, words.next()?.parse().ok()?))
 }
 
 /// Small images of Linux have no `ps`.
-fn state_in_proc(pid: Pid) -> Option<char> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    stat.rsplit_once(") ")?.1.chars().next()
+fn status_in_proc(pid: u32) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 
 /// macOS has no `/proc`.
-fn state_by_ps(pid: Pid) -> Option<char> {
-    let pid = pid.as_raw_nonzero().to_string();
-    let output = Command::new("ps").args(["-o", "state=", "-p", &pid]).output().ok()?;
-    output.stdout.trim_ascii().first().map(|&state| state.into())
+fn status_by_ps(pid: u32) -> Option<String> {
+    let output = Command::new("ps")
+        .args(["-o", "state=", "-o", "ppid=", "-p", &pid.to_string()])
+        .output()
+        .ok()?;
+    String::from_utf8(output.stdout).ok()
 }
 
 #[cfg(test)]
@@ -48,10 +73,11 @@ mod tests {
 
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let pid = Pid::from_child(&child);
-        let before = (is_suspended(pid), state_by_ps(pid));
+        let state_by_ps = || status_by_ps(child.id())?.trim().chars().next();
+        let before = (is_suspended(pid), state_by_ps());
         kill_process(pid, Signal::STOP).unwrap();
         waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
-        let after = (is_suspended(pid), state_by_ps(pid));
+        let after = (is_suspended(pid), state_by_ps());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((before.0, after.0), (false, true));

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::fs::File;
 use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tidings_client::Connection;
 use tidings_config::key::variable;
 use tokio::time::{Instant, sleep};
@@ -35,6 +36,8 @@ pub struct NodeCommand {
 #[derive(Debug)]
 pub struct NodeProcess {
     child: Child,
+    /// Whether it leads a process group, whose members are killed and suspended with it.
+    has_group: bool,
 }
 
 impl NodeCommand {
@@ -98,7 +101,22 @@ impl NodeProcess {
     /// Starts the process. The command is dropped: a socket or pipe that it passes on must not stay
     /// open here.
     pub fn start(mut command: Command) -> io::Result<Self> {
-        Ok(Self { child: command.spawn()? })
+        Ok(Self { child: command.spawn()?, has_group: false })
+    }
+
+    /// Starts the process in a group of its own. So Ctrl-C does not reach it, and it may be a wrapper such as `npm start`.
+    pub fn start_group(mut command: Command) -> io::Result<Self> {
+        Ok(Self { child: command.process_group(0).spawn()?, has_group: true })
+    }
+
+    /// Runs a command to its end. The error completes a sentence that begins with the command.
+    pub async fn run(command: Command, timeout: Duration) -> Result<(), String> {
+        match async { Self::start_group(command)?.wait(timeout).await }.await {
+            Ok(Some(status)) if status.success() => Ok(()),
+            Ok(Some(status)) => Err(format!("ended with {status}")),
+            Ok(None) => Err(format!("did not end within {timeout:?}")),
+            Err(error) => Err(format!("cannot be started: {error}")),
+        }
     }
 
     /// Waits until the node says at this HTTP port that it is ready. Fails if the process ends first,
@@ -125,6 +143,7 @@ impl NodeProcess {
 
     /// SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) -> io::Result<()> {
+        self.signal_group(Signal::KILL);
         self.child.kill()?;
         self.child.wait()?;
         Ok(())
@@ -132,17 +151,24 @@ impl NodeProcess {
 
     /// SIGSTOP.
     pub fn suspend(&self) -> io::Result<()> {
+        self.signal_group(Signal::STOP);
         self.signal(Signal::STOP)
     }
 
     /// SIGCONT.
     pub fn resume(&self) -> io::Result<()> {
+        self.signal_group(Signal::CONT);
         self.signal(Signal::CONT)
     }
 
     /// SIGTERM.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
+    }
+
+    /// SIGTERM to the processes that an ended wrapper has left behind.
+    pub fn terminate_orphans(&self) {
+        self.signal_group(Signal::TERM);
     }
 
     /// Sends SIGTERM and waits for the exit. Returns `None` if it still runs after `timeout`.
@@ -165,6 +191,13 @@ impl NodeProcess {
                 return Ok(status);
             }
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn signal_group(&self, signal: Signal) {
+        if self.has_group {
+            // This fails if the group is empty.
+            let _ = kill_process_group(Pid::from_child(&self.child), signal);
         }
     }
 

@@ -17,6 +17,7 @@ use tidings_types::name::{CredentialName, GroupName};
 
 use crate::error::LaunchError;
 use crate::process::NodeCommand;
+use crate::ready_check::ReadyCheck;
 
 /// `tidings up` looks for this file in the current directory.
 pub const DEFAULT_FILE: &str = "tidings.project.toml";
@@ -34,6 +35,8 @@ const RESERVED_KEYS: [&str; 9] = [
 ];
 /// The operator's tokens, which a service must not inherit.
 const TOKEN_KEYS: [&str; 2] = ["http.token", "client.token"];
+/// Stands for the port of an instance in `command`, `env` and `ready`.
+const PORT_PLACEHOLDER: &str = "{port}";
 
 /// A valid project file.
 #[derive(Clone, Debug)]
@@ -65,6 +68,24 @@ pub struct ProjectService {
     pub first_port: Option<u16>,
     /// Whether each instance has a data directory that outlives its process.
     pub has_data_dir: bool,
+    /// Whether each instance listens on a port. Only a client of the HTTP API can do without.
+    pub has_port: bool,
+    pub probe: Option<Probe>,
+    /// Whether a restart tries the new version in an additional instance before it stops any other.
+    pub has_surge: bool,
+}
+
+/// The value of `ready`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "`ready` must be a path such as \"/healthz\", or a command as a list"
+)]
+pub enum Probe {
+    /// A GET request to the port of the instance must succeed.
+    Path(String),
+    /// This command must exit with 0.
+    Command(Vec<String>),
 }
 
 /// How a program talks to the nodes.
@@ -74,19 +95,19 @@ pub enum Protocol {
     /// It is built on `Node::from_env()`, and runs as a service instance.
     #[default]
     Instance,
-    /// It is a client of the HTTP API, and has no probes.
+    /// It is a client of the HTTP API.
     Http,
 }
 
 /// The settings of one instance that the project file does not decide.
 #[derive(Clone, Copy, Debug)]
 pub struct Placement<'a> {
-    /// Where the nodes listen for instances: `host:port`.
+    /// The nodes: `host:port` of their listeners for instances, or their URLs for a client of the HTTP API.
     pub connect: &'a [String],
     /// The absolute path of the file with the secret.
     pub credential_file: &'a Path,
-    /// The HTTP port on 127.0.0.1.
-    pub port: u16,
+    /// The HTTP port on 127.0.0.1, if the service has ports.
+    pub port: Option<u16>,
     /// An absolute path. It is used only if the service has a data directory.
     pub data_dir: &'a Path,
     pub log: &'a Path,
@@ -117,6 +138,8 @@ struct ServiceTable {
     port: Option<u16>,
     #[serde(default)]
     data_dir: bool,
+    ready: Option<Probe>,
+    surge: Option<bool>,
 }
 
 impl Project {
@@ -206,32 +229,76 @@ impl ProjectService {
         Err(LaunchError::NoServiceProgram { service, program })
     }
 
-    /// The command line of one instance. The caller may change its program and add variables.
+    /// The command line of one instance. A client of the HTTP API also needs [`Self::with_secret`].
     pub fn command(&self, place: Placement<'_>) -> NodeCommand {
-        let command = self
-            .bare_command(place.log)
+        let arguments = self.arguments.iter().map(|word| fill(word, place.port));
+        let mut command = NodeCommand::new(&self.program, arguments, place.log);
+        command.work_dir = Some(self.work_dir.clone());
+        // The caller's file of settings is meant for nodes.
+        command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
+        command.hidden_variables.extend(RESERVED_KEYS.into_iter().chain(TOKEN_KEYS).map(variable));
+        command.variables.extend(self.variables(place.port));
+        if self.protocol == Protocol::Http {
+            return command.setting("client.server", place.connect.join(","));
+        }
+        let command = command
             .setting("connect", place.connect.join(","))
             .setting("credential_file", place.credential_file.display())
-            .setting("http.port", place.port);
+            .setting("http.port", place.port.unwrap_or_default());
         match self.has_data_dir {
             true => command.setting("node.data_dir", place.data_dir.display()),
             false => command,
         }
     }
 
-    /// The command line of a client of the HTTP API. `servers` has the URLs of the nodes, with commas.
-    pub(crate) fn http_command(&self, servers: &str, secret: &str, log: &Path) -> NodeCommand {
-        self.bare_command(log).setting("client.server", servers).setting("client.token", secret)
+    /// Gives a client of the HTTP API the secret from this file. Other programs read the file themselves.
+    ///
+    /// # Errors
+    /// [`LaunchError::File`].
+    pub fn with_secret(
+        &self,
+        command: NodeCommand,
+        file: &Path,
+    ) -> Result<NodeCommand, LaunchError> {
+        if self.protocol == Protocol::Instance {
+            return Ok(command);
+        }
+        let secret = fs::read_to_string(file).map_err(|error| LaunchError::file(file, error))?;
+        Ok(command.setting("client.token", secret.trim()))
     }
 
-    fn bare_command(&self, log: &Path) -> NodeCommand {
-        let mut command = NodeCommand::new(&self.program, &self.arguments, log);
-        command.work_dir = Some(self.work_dir.clone());
-        // The caller's file of settings is meant for nodes.
-        command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
-        command.hidden_variables.extend(RESERVED_KEYS.into_iter().chain(TOKEN_KEYS).map(variable));
-        command.variables.extend(self.env.clone());
-        command
+    /// The conditions under which the instance with this port is ready.
+    pub fn ready_checks(&self, port: Option<u16>) -> Vec<ReadyCheck> {
+        let reads_topics = self.permissions.consume.values().any(|topics| !topics.is_empty());
+        let membership = match (self.protocol, &self.probe) {
+            (Protocol::Instance, _) => port.map(|port| ReadyCheck::Readyz { port }),
+            (Protocol::Http, Some(Probe::Command(_))) => None,
+            (Protocol::Http, _) => {
+                reads_topics.then(|| ReadyCheck::Joined { credential: self.name.to_string() })
+            }
+        };
+        let probe = match &self.probe {
+            Some(Probe::Command(words)) => Some(ReadyCheck::Command {
+                words: words.iter().map(|word| fill(word, port)).collect(),
+                work_dir: self.work_dir.clone(),
+                env: self.variables(port),
+            }),
+            Some(Probe::Path(path)) => {
+                port.map(|port| ReadyCheck::Get { port, path: path.clone() })
+            }
+            None if self.protocol == Protocol::Http => {
+                port.map(|port| ReadyCheck::Listens { port })
+            }
+            None => None,
+        };
+        let checks: Vec<_> = membership.into_iter().chain(probe).collect();
+        if checks.is_empty() { vec![ReadyCheck::Runs] } else { checks }
+    }
+
+    fn variables(&self, port: Option<u16>) -> BTreeMap<String, String> {
+        let of_client = port.filter(|_| self.protocol == Protocol::Http);
+        let own = self.env.iter().map(|(name, value)| (name.clone(), fill(value, port)));
+        own.chain(of_client.map(|port| ("PORT".to_owned(), port.to_string()))).collect()
     }
 
     fn new(name: CredentialName, table: ServiceTable, dir: &Path) -> Result<Self, String> {
@@ -245,6 +312,8 @@ impl ProjectService {
             env,
             port,
             data_dir,
+            ready,
+            surge,
         } = table;
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
             return Err("the name of a service must not have a dot, or look like n1".to_owned());
@@ -255,8 +324,14 @@ impl ProjectService {
         if let Some(name) = RESERVED_KEYS.map(variable).iter().find(|it| env.contains_key(*it)) {
             return Err(format!("`env` must not set {name}, because tidings decides it"));
         }
-        if protocol == Protocol::Http && (port.is_some() || data_dir) {
-            return Err("`port` and `data_dir` do not apply to the protocol \"http\"".to_owned());
+        if protocol == Protocol::Http && data_dir {
+            return Err("`data_dir` does not apply to the protocol \"http\"".to_owned());
+        }
+        let has_port = protocol == Protocol::Instance || port.is_some();
+        ready.as_ref().map_or(Ok(()), |probe| probe.check(has_port))?;
+        if !has_port && arguments.iter().chain(env.values()).any(|it| it.contains(PORT_PLACEHOLDER))
+        {
+            return Err(format!("{PORT_PLACEHOLDER} needs `port`; 0 chooses free ports"));
         }
         let service = Self {
             name,
@@ -269,10 +344,34 @@ impl ProjectService {
             env,
             first_port: port.filter(|port| *port != 0),
             has_data_dir: data_dir,
+            has_port,
+            probe: ready,
+            has_surge: surge.unwrap_or(protocol == Protocol::Http),
         };
         service.check_count(service.n_instances)?;
         Ok(service)
     }
+}
+
+impl Probe {
+    fn check(&self, has_port: bool) -> Result<(), &'static str> {
+        let needs_port = match self {
+            Self::Path(path) if path.starts_with('/') => true,
+            Self::Command(words) if !words.is_empty() => {
+                words.iter().any(|it| it.contains(PORT_PLACEHOLDER))
+            }
+            _ => return Err("`ready` must be a path such as \"/healthz\", or a command as a list"),
+        };
+        if needs_port && !has_port {
+            Err("this `ready` needs `port`; 0 chooses free ports")
+        } else {
+            Ok(())
+        }
+    }
+}
+
+fn fill(text: &str, port: Option<u16>) -> String {
+    port.map_or_else(|| text.to_owned(), |port| text.replace(PORT_PLACEHOLDER, &port.to_string()))
 }
 
 #[cfg(test)]
@@ -307,7 +406,11 @@ mod tests {
             ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not have a dot"),
             (service("replicas = 2"), "line 3"),
             (service("publish = ['Orders']"), "line 3"),
-            (service("protocol = 'http'\nport = 80"), "do not apply"),
+            (service("protocol = 'http'\ndata_dir = true"), "does not apply"),
+            (service("protocol = 'http'\nready = '/healthz'"), "needs `port`"),
+            (service("protocol = 'http'\nenv = { A = '{port}' }"), "needs `port`"),
+            (service("ready = 'healthz'"), "must be a path"),
+            (service("ready = 1"), "must be a path"),
             (service("instances = 251"), "limit of 250"),
             (service("instances = 2\nport = 65535"), "not enough ports"),
             (service("env = { TIDINGS_HTTP__PORT = '1' }"), "must not set TIDINGS_HTTP__PORT"),

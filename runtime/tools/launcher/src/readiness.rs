@@ -4,18 +4,18 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
-use tidings_api::routes::{Readyz, ShowStatus};
-use tidings_api::{CheckInfo, ReadinessInfo, ReadyQuery, StatusInfo};
-use tidings_client::{Connection, NodeClient};
-use tokio::time::timeout;
+use tidings_api::routes::ShowStatus;
+use tidings_api::{CheckInfo, StatusInfo};
+use tidings_client::NodeClient;
 
 use crate::cluster::Cluster;
 use crate::daemon::Daemon;
 use crate::error::LaunchError;
-use crate::instance::Instance;
+use crate::instance::{Instance, StartRecord};
 use crate::name::ProcessName;
 use crate::node::{ClusterNode, StartedNode};
 use crate::node_lock::is_suspended;
+use crate::ready_check::first_failure;
 
 /// How long nodes may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,8 +23,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const VOTING_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the other nodes may take to notice that a node is back.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The check of `/readyz` that fails if the cluster refuses a group of an instance.
-pub const GROUPS_CHECK: &str = "groups";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -87,15 +85,16 @@ impl ProcessReport {
     }
 
     /// Asks the instance, if it runs.
-    pub async fn of_instance(instance: &Instance) -> Result<Self, LaunchError> {
-        let port = instance.record()?.port;
+    pub async fn of_instance(cluster: &Cluster, instance: &Instance) -> Result<Self, LaunchError> {
+        let StartRecord { port, checks, .. } = instance.record()?;
         let url = port.map_or("-".to_owned(), |port| format!("http://127.0.0.1:{port}"));
         let report = Self::unasked(&instance.daemon(), url);
         if report.state != ProcessState::NotReady {
             return Ok(report);
         }
-        let Some(port) = port else { return Ok(report.answered(None)) };
-        Ok(report.answered(failed_check(port).await.as_ref().map(describe)))
+        let Some(process) = instance.daemon().started() else { return Ok(report) };
+        let failure = first_failure(&checks, process, &cluster.client()?).await;
+        Ok(report.answered(failure.as_ref().map(describe)))
     }
 
     /// A process that runs is not ready until it has answered.
@@ -128,7 +127,7 @@ pub async fn reports(cluster: &Cluster) -> Result<Vec<ProcessReport>, LaunchErro
         reports.push(ProcessReport::of_node(&node).await?);
     }
     for instance in cluster.instances()? {
-        reports.push(ProcessReport::of_instance(&instance).await?);
+        reports.push(ProcessReport::of_instance(cluster, &instance).await?);
     }
     Ok(reports)
 }
@@ -206,22 +205,4 @@ async fn status(node: &ClusterNode) -> Result<StatusInfo, LaunchError> {
     let mut config = node.config()?;
     config.client.timeout = STATUS_TIMEOUT;
     Ok(NodeClient::new(&config).call(ShowStatus::request()).await?)
-}
-
-/// The first check that fails for the instance at this HTTP port. `None` means that it is ready.
-pub async fn failed_check(port: u16) -> Option<CheckInfo> {
-    let verbose = Readyz::request(&ReadyQuery { verbose: Some(String::new()) });
-    let mut connection = Connection::local(port);
-    let detail = match timeout(STATUS_TIMEOUT, connection.get(&verbose.path)).await {
-        Ok(Ok(response)) if response.status == 200 => return None,
-        Ok(Ok(response)) => {
-            let checks = serde_json::from_slice(&response.body).map(|it: ReadinessInfo| it.checks);
-            if let Some(check) = checks.into_iter().flatten().find(|check| !check.ok) {
-                return Some(check);
-            }
-            format!("/readyz on port {port} answers with status {}", response.status)
-        }
-        Ok(Err(_)) | Err(_) => format!("/readyz on port {port} does not answer"),
-    };
-    Some(CheckInfo { check: "http".to_owned(), ok: false, is_degraded: false, detail })
 }

@@ -87,6 +87,7 @@ pub(super) fn project_of(cluster: &Cluster) -> Result<Project, CliError> {
 pub(super) fn tell_step(output: &Output, step: Step<'_>) {
     output.hint(&match step {
         Step::Stopped(stopped) => format!("stopped {}: {}", stopped.name, how_stopped(stopped)),
+        Step::Surge(name) => format!("trying the new version in an additional instance, {name}"),
         Step::Ready(name, after) => format!("{name} is ready after {:.1} s", after.as_secs_f64()),
         Step::PermissionsReplaced(name) => {
             format!("the credential {name} now has exactly the permissions of the project file")

@@ -20,7 +20,10 @@ const RESTART_ABOUT: &str = "\
 Restart the instances of services in a project, one after the other
 
 Each instance stops gracefully, and starts with the current program and project file. The next \
-instance waits until it is ready. If it does not become ready, the other instances keep running.";
+instance waits until it is ready. If it does not become ready, the other instances keep running.
+
+For a client of the HTTP API, or with `surge = true`, an additional instance tries the new version first. \
+A broken version then stops no old instance.";
 
 #[derive(Debug, clap::Args)]
 #[command(about = SCALE_ABOUT.lines().next(), long_about = SCALE_ABOUT)]
@@ -58,7 +61,7 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
     }
     let mut instances = cluster.instances()?;
     instances.retain(|it| counts.iter().any(|(service, _)| service.name == it.name.service));
-    show_instances(output, &instances).await?;
+    show_instances(output, cluster, &instances).await?;
     for (service, n_instances) in counts {
         let (name, n_declared) = (&service.name, service.n_instances);
         let has = format!("{name} has {}", count_noun(n_instances.into(), "instance"));
@@ -79,15 +82,19 @@ pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), 
     let instances = find_instances(cluster, &args.names)?;
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
     deployment.restart(&instances).await?;
-    show_instances(output, &instances).await?;
+    show_instances(output, cluster, &instances).await?;
     suggest(output, cluster);
     Ok(())
 }
 
-async fn show_instances(output: &Output, instances: &[Instance]) -> Result<(), CliError> {
+async fn show_instances(
+    output: &Output,
+    cluster: &Cluster,
+    instances: &[Instance],
+) -> Result<(), CliError> {
     let mut reports = Vec::new();
     for instance in instances {
-        reports.push(ProcessReport::of_instance(instance).await?);
+        reports.push(ProcessReport::of_instance(cluster, instance).await?);
     }
     show(output, &reports)
 }
