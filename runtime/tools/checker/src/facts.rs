@@ -8,6 +8,8 @@ pub(crate) mod dense_ids;
 
 pub(crate) mod numbers;
 
+pub(crate) mod late_starts;
+
 pub(crate) mod build;
 
 pub(crate) mod handle;
@@ -18,6 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::facts::dense_ids::DenseIds;
 use crate::history::{Event, HandlerOutcome, Key, Line, RunInfo};
+
+/// A library starts no event whose lease may expire within this time.
+const LEASE_LEFT_MIN_US: u64 = 2_000_000;
+/// A lease that a fault has interrupted expires within this time after the start of the fault.
+const LEASE_EXPIRED_US: u64 = 30_000_000;
 
 /// An indexed history.
 #[derive(Debug, Default)]
@@ -46,6 +53,10 @@ pub(crate) struct Facts<'a> {
     /// Group, topic, offset and attempt of the failures that did not count.
     pub(crate) uncounted: BTreeSet<(u32, u32, u64, u32)>,
     pub(crate) orphans: Vec<OrphanLine>,
+    /// The lines of the injected faults.
+    pub(crate) faults: Vec<usize>,
+    /// The number of [late handlers](late_starts). They are not among the handlings.
+    pub(crate) n_late_starts: u64,
 }
 
 /// The kinds of lines in the history.
@@ -325,14 +336,32 @@ impl Facts<'_> {
 
     /// Whether its member may have been removed before a later handling started. Only histories
     /// without removals leave that open. A removal starts an epoch, but so does a join: a member that
-    /// started handlers in each epoch between the two handlings has stayed.
+    /// started handlers in each epoch between the two handlings has stayed. That does not hold for a client, which can
+    /// be a member through two nodes at once. A client also loses its events when its lease expires.
     pub(crate) fn may_be_removed(&self, handling: &Handling, later: &Handling) -> bool {
         let Some(run) = self.run.filter(|run| run.shows_removals_by_epoch) else { return false };
+        if self.is_client(handling.node) {
+            return handling.epoch < later.epoch || self.may_have_expired(handling, later);
+        }
         let epochs = handling.epoch.zip(later.epoch).filter(|(first, last)| first < last);
         let Some((first, last)) = epochs else { return false };
         let (group, node) = (self.about(handling).0, handling.node);
         let as_member = self.member_epochs.range((group, node, first + 1)..=(group, node, last));
         run.has_broker || (as_member.count() as u64) < last - first
+    }
+
+    /// An expiry takes time, and needs a fault.
+    fn may_have_expired(&self, handling: &Handling, later: &Handling) -> bool {
+        let at_us = |line: usize| self.lines.get(line).map_or(0, |line| line.at_us);
+        let since_us = |line: usize| at_us(later.line).saturating_sub(at_us(line));
+        let last_fault = self.faults.iter().rfind(|line| **line < later.line);
+        LEASE_LEFT_MIN_US <= since_us(handling.line)
+            && last_fault.is_some_and(|line| since_us(*line) <= LEASE_EXPIRED_US)
+    }
+
+    /// Whether a process leases its events over HTTP.
+    pub(crate) fn is_client(&self, node: u32) -> bool {
+        self.run.is_some_and(|run| run.clients.contains(&node))
     }
 
     /// Whether another broker stores the topics.

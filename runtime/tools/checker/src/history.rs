@@ -3,7 +3,7 @@
 //! The history is written by one process with one monotonic clock, and never to a disk of the
 //! system under test. Names are numbers, so that a simulator can write millions of lines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -196,6 +196,8 @@ pub enum HistoryEvent {
     },
     /// A node started.
     Up { node: u32 },
+    /// A suspended process continues.
+    Resumed { node: u32 },
     /// A node stopped, for any reason.
     Down {
         node: u32,
@@ -258,6 +260,9 @@ pub struct RunInfo {
     /// attempt whose handler never started. `None` if no attempt is hidden in this way.
     #[serde(default)]
     pub first_instance: Option<u32>,
+    /// The processes that lease their events over HTTP. A node is the member of the group for them.
+    #[serde(default)]
+    pub clients: BTreeSet<u32>,
     /// The group whose handler fails only while its database does, so that all its events are good.
     #[serde(default)]
     pub dependent_group: Option<u32>,

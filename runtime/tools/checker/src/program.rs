@@ -16,6 +16,16 @@ pub struct ProgramSummary {
     pub groups: BTreeMap<String, GroupSummary>,
     /// The allowances, by the name of a group.
     pub allowed: BTreeMap<String, Allowance>,
+    /// Set if the user has a final check.
+    pub check: Option<FinalCheck>,
+}
+
+/// The result of the command with which a user checks the effects of a run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinalCheck {
+    pub command: String,
+    /// How it ended, with its last lines. `None` if it has passed.
+    pub failure: Option<String>,
 }
 
 /// The events of one published type.
@@ -31,8 +41,10 @@ pub struct TypeSummary {
 /// The work of one group, on published events and on events that services emitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSummary {
-    /// Topic and type of each of its handlers.
+    /// Topic and type of each of its handlers. Both can be patterns.
     pub handlers: Vec<(String, String)>,
+    /// Its program uses no library, and so writes no journal. Only its topics, lag and dead letters are known.
+    pub is_unobserved: bool,
     /// The service reads its topics again at each start. So its events are not in the history: they
     /// repeat on purpose.
     pub replays: bool,
@@ -46,7 +58,7 @@ pub struct GroupSummary {
     pub topics_unrecorded: BTreeSet<String>,
     /// Timers that had not fired at the end.
     pub n_timers: u64,
-    /// Set if its program was replaced during the run.
+    /// Set if a deploy or a canary has run another version of its program.
     pub new_version: Option<VersionSummary>,
     /// Without dead letters that only the kills of the run have caused.
     pub n_dead_letters: u64,
@@ -99,7 +111,20 @@ impl ProgramSummary {
         let unhandled = self.types.iter().filter_map(|it| self.unhandled_type(it));
         let idle = groups().filter_map(|(name, group)| self.idle_group(name, group));
         let useless = groups().filter_map(|(name, group)| self.without_success(name, group));
-        dead.chain(stuck).chain(unhandled).chain(idle).chain(useless).collect()
+        dead.chain(stuck)
+            .chain(unhandled)
+            .chain(idle)
+            .chain(useless)
+            .chain(self.failed_check())
+            .collect()
+    }
+
+    pub fn failed_check(&self) -> Option<ProgramFailure> {
+        let FinalCheck { command, failure } = self.check.as_ref()?;
+        Some(ProgramFailure {
+            what: format!("the final check `{command}` {}", failure.as_ref()?),
+            help: "its whole output is beside the history".to_owned(),
+        })
     }
 
     /// Why the run says nothing about a deploy.
@@ -116,6 +141,12 @@ impl ProgramSummary {
     pub fn not_checked(&self) -> Vec<String> {
         let mut parts = Vec::new();
         for (name, group) in &self.groups {
+            if group.is_unobserved {
+                parts.push(format!(
+                    "deliveries to {name}, whose program writes no journal of its handlers"
+                ));
+                continue;
+            }
             if group.replays {
                 parts.push(format!("deliveries to {name}, which replays at each start"));
             } else if !group.topics_unrecorded.is_empty() {
@@ -126,7 +157,7 @@ impl ProgramSummary {
             }
             // The timer topic of a group has the name of the group after the topic of its handler.
             let has_run = |topic: &String| {
-                group.topics_started.contains(topic)
+                group.topics_started.iter().any(|started| matches_pattern(topic, started))
                     || group.topics_started.contains(&format!("{topic}.{name}"))
             };
             let idle = list(group.handlers.iter().filter(|(topic, _)| !has_run(topic)));
@@ -147,8 +178,10 @@ impl ProgramSummary {
 
     /// Topics and groups of the publish file that the program does not have.
     pub fn mistakes_in_file(&self) -> Vec<ProgramFailure> {
-        let unread =
-            self.types.iter().filter(|it| self.handlers().all(|(topic, _)| *topic != it.topic));
+        let unread = self
+            .types
+            .iter()
+            .filter(|it| self.handlers().all(|(topic, _)| !matches_pattern(topic, &it.topic)));
         let unread = unread.map(|TypeSummary { topic, kind, .. }| ProgramFailure {
             what: format!("no handler can run for {kind}: no service subscribes to topic {topic}"),
             help: format!("correct `topic` in the publish file; {}", self.handled_types()),
@@ -181,7 +214,10 @@ impl ProgramSummary {
 
     fn unhandled_type(&self, published: &TypeSummary) -> Option<ProgramFailure> {
         let TypeSummary { topic, kind, n_started } = published;
-        if 0 < *n_started {
+        let may_handle = |group: &GroupSummary| {
+            group.is_unobserved && group.handlers.iter().any(|(read, _)| read == topic)
+        };
+        if 0 < *n_started || self.groups.values().any(may_handle) {
             return None;
         }
         let help = if self.handlers().any(|(_, handled)| handled == kind) {
@@ -195,7 +231,7 @@ impl ProgramSummary {
     }
 
     fn idle_group(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
-        (group.n_started == 0 && !self.allowance(name).idle).then(|| ProgramFailure {
+        (group.n_started == 0 && !group.is_unobserved && !self.allowance(name).idle).then(|| ProgramFailure {
             what: format!("no handler of group {name} ran"),
             help: format!(
                 "publish one of its types ({}), or write `idle = true` under {} in the publish file",
@@ -237,6 +273,11 @@ impl ProgramSummary {
     }
 }
 
+/// Whether the topic or the type of a handler includes this name. A final `*` stands for any rest.
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == name, |prefix| name.starts_with(prefix))
+}
+
 fn unsettled(name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
     let (n_left, state) = (group.n_unsettled, group.last_state.as_deref().unwrap_or_default());
     (0 < n_left).then(|| ProgramFailure {
@@ -271,7 +312,7 @@ mod tests {
         ProgramSummary {
             types: vec![TypeSummary { topic, kind, n_started: 9 }],
             groups: [("billing".to_owned(), billing)].into(),
-            allowed: BTreeMap::new(),
+            ..ProgramSummary::default()
         }
     }
 

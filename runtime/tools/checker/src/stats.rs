@@ -47,6 +47,8 @@ pub struct HistoryStats {
     /// Upper bound of the duplicates: events in flight at each crash, and events taken from removed
     /// members.
     pub duplicates_bound: u64,
+    /// Handlers that started with an old fencing token, after a suspension or the loss of a lease.
+    pub late_starts: u64,
     /// Faults that took effect.
     pub faults_installed: u64,
     /// The number of `faults_installed` that had an acknowledged publish in flight within half a
@@ -61,7 +63,7 @@ impl HistoryStats {
     /// duplicates' bound.
     pub(crate) fn of(facts: &Facts<'_>) -> Self {
         let calls = facts.calls.iter().filter(|call| call.line != usize::MAX).count() as u64;
-        let mut stats = Self { calls, ..Self::default() };
+        let mut stats = Self { calls, late_starts: facts.n_late_starts, ..Self::default() };
         for sent in facts.sent.iter().filter(|sent| sent.call.is_some()) {
             if sent.acked.is_some() {
                 stats.acknowledged += 1;

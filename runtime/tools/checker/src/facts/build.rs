@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::facts::dense_ids::DenseIds;
+use crate::facts::late_starts::LateStarts;
 use crate::facts::numbers::Numbers;
 use crate::facts::{
     Call, CallResult, EventFacts, Facts, LineKinds, NodeLog, OffsetFacts, OrphanLine, Sent, Source,
@@ -34,6 +35,7 @@ pub(crate) struct Builder<'a> {
     /// Handlings that may still run; cleaned up when half of them have ended.
     pub(crate) running: Vec<usize>,
     pub(crate) n_over: usize,
+    pub(crate) late_starts: LateStarts,
     /// Events read from a log that is not completely read yet, by node and topic.
     reads: BTreeMap<(u32, usize), Vec<(usize, usize)>>,
     /// By node and topic.
@@ -69,7 +71,15 @@ impl<'a> Builder<'a> {
             ..Facts::default()
         };
         let (reads, log_of) = (BTreeMap::new(), BTreeMap::new());
-        Self { facts, running: Vec::new(), n_over: 0, reads, log_of, n_slots: 0 }
+        Self {
+            facts,
+            running: Vec::new(),
+            n_over: 0,
+            late_starts: LateStarts::default(),
+            reads,
+            log_of,
+            n_slots: 0,
+        }
     }
 
     pub(crate) fn stray(&mut self, line: usize, why: &'static str) {
@@ -110,6 +120,7 @@ impl<'a> Builder<'a> {
                 let is_lone = self.facts.run.is_some_and(|run| run.n_voters <= 1);
                 self.facts.line_kinds.disks_lost |= is_lone;
             }
+            HistoryEvent::Fault { .. } => self.facts.faults.push(at),
             HistoryEvent::Healed => {
                 self.facts.healed.get_or_insert(at);
             }

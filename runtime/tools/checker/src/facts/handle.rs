@@ -21,7 +21,9 @@ impl Builder<'_> {
                 lines.or_default().push(at);
                 self.interruption(at, Interruption::Gone, Some(*group), *node, Some(*worker));
             }
+            HistoryEvent::Resumed { node } => self.late_starts.resume(*node),
             HistoryEvent::Down { node, .. } => {
+                self.late_starts.end_process(*node);
                 self.facts.cuts.down.entry(*node).or_default().push(at);
                 self.interruption(at, Interruption::Gone, None, *node, None);
             }
@@ -99,6 +101,12 @@ impl Builder<'_> {
             prev: None,
         };
         if self.facts.run.is_some_and(|run| run.shows_removals_by_epoch) {
+            let (queue, place) =
+                (self.facts.key_queue(&handling), (self.number_of(topic), *offset));
+            if self.late_starts.start(&handling, queue, place, self.facts.is_client(*node)) {
+                self.facts.n_late_starts += 1;
+                return;
+            }
             self.void_removed(&handling);
         }
         let idx = self.facts.handlings.len();
@@ -135,6 +143,9 @@ impl Builder<'_> {
         let HistoryEvent::Ended { group, node, worker, topic, offset, outcome } = seen else {
             return;
         };
+        if self.late_starts.end(*node, *worker, (*topic, *offset)) {
+            return;
+        }
         let last =
             self.event_facts(*group, *topic, *offset).and_then(|event_facts| event_facts.last);
         let mut next = last;

@@ -19,6 +19,7 @@
 //! have tried it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::facts::{Facts, Handling, Interruption};
 use crate::findings::{Breaks, Findings, Point};
@@ -114,7 +115,7 @@ fn wrong(
     handling: &Handling,
 ) -> Option<&'static str> {
     let attempt = handling.attempt;
-    let n_hidden = |after: usize| n_hidden_attempts(facts, after, handling.line);
+    let n_hidden = |after: usize| n_hidden_attempts(facts, Some(handling), after..handling.line);
     let published = published_at(facts, Some(handling.event));
     let n_crashes = || {
         facts.chain(handling.prev).filter(|earlier| is_crash(earlier)).count() as u32
@@ -141,7 +142,8 @@ fn wrong(
             // The process can crash after the handler has returned, and before the outcome is
             // stored.
             has_any_failed |= has_failed(facts, earlier, handling.line)
-                || facts.is_gone(earlier, earlier.line, handling.line);
+                || facts.is_gone(earlier, earlier.line, handling.line)
+                || facts.is_client(earlier.node) && facts.may_be_removed(earlier, handling);
         }
         return match (is_known, has_any_failed) {
             // A process can report its crash after another one has handled the event.
@@ -168,10 +170,14 @@ fn wrong(
 
 /// The most attempts of one event that crashes of instances between two lines can have used without
 /// a handler. The first crash of an event costs no attempt.
-fn n_hidden_attempts(facts: &Facts<'_>, after: usize, before: usize) -> u32 {
+///
+/// If a client has this handling, any fault can have let a lease expire, which counts as a crash.
+fn n_hidden_attempts(facts: &Facts<'_>, handling: Option<&Handling>, lines: Range<usize>) -> u32 {
     let Some(first) = facts.run.and_then(|run| run.first_instance) else { return 0 };
     let ends = facts.cuts.down.range(first..).flat_map(|(_, lines)| lines);
-    ends.filter(|line| (after..before).contains(*line)).take(CONVICTED_BY - 1).count() as u32
+    let is_of_client = handling.is_some_and(|handling| facts.is_client(handling.node));
+    let crashes = ends.chain(facts.faults.iter().take_while(|_| is_of_client));
+    crashes.filter(|line| lines.contains(*line)).take(CONVICTED_BY - 1).count() as u32
 }
 
 /// The line of the first call that published an event. No earlier crash can have used one of its attempts.
@@ -210,7 +216,8 @@ fn dead_letter(
     let Some(slot) = place.and_then(|place| subscription.event_facts.get(place)) else { return };
     let handlings = || facts.chain(slot.last);
     let n_crashes = handlings().filter(|handling| is_crash(handling)).count();
-    let n_hidden = n_hidden_attempts(facts, published_at(facts, facts.event(*event)), at);
+    let n_hidden =
+        n_hidden_attempts(facts, handlings().next(), published_at(facts, facts.event(*event))..at);
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
     let (counted_min, counted_max) =

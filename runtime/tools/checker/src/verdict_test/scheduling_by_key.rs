@@ -226,3 +226,50 @@ fn i10_each_crash_of_an_instance_can_hide_one_attempt() {
         story.breaks(expected);
     }
 }
+
+/// Process 2 has taken over two events of a key. Then process 1 starts the first `n_late` of them in its old epoch.
+fn with_late_starts(mut story: Story, n_late: usize) -> Story {
+    let places = [FIRST, (TOPIC, 1)];
+    places.into_iter().for_each(|place| store(&mut story, place, KEY));
+    for (node, n_events) in [(2, 2), (1, n_late)] {
+        for place in places.into_iter().take(n_events) {
+            start(&mut story, node, place, KEY, 1, node.into());
+            end(&mut story, node, place, KEY, Done);
+        }
+    }
+    story
+}
+
+#[test]
+fn a_suspended_worker_may_be_late_once_and_a_client_with_its_whole_run() {
+    let resumed = || {
+        let mut story = begin(|_| {});
+        story.seen.push(HistoryEvent::Resumed { node: 1 });
+        story
+    };
+    with_late_starts(begin(|_| {}), 1).breaks(&[I10, I11, I13]);
+    with_late_starts(resumed(), 1).breaks(&[]);
+    with_late_starts(resumed(), 2).breaks(&[I10, I11, I13]);
+    let client = with_late_starts(begin(|run| run.clients = [1].into()), 2);
+    client.breaks(&[]);
+    assert_eq!(client.verdict().stats.late_starts, 2);
+}
+
+#[test]
+fn a_client_repeats_a_success_in_the_same_epoch_only_if_its_lease_can_have_expired() {
+    let repeated = |has_fault: bool, after_ms: usize| {
+        let mut story = begin(|run| run.clients = [1].into());
+        store(&mut story, FIRST, KEY);
+        attempt(&mut story, FIRST, KEY, 1, Done);
+        if has_fault {
+            story.fault("cut of all links");
+        }
+        // Each line takes a millisecond.
+        story.seen.extend(vec![HistoryEvent::Up { node: 3 }; after_ms]);
+        attempt(&mut story, FIRST, KEY, 1, Done);
+        story
+    };
+    repeated(true, 3_000).breaks(&[]);
+    repeated(true, 100).breaks(&[I10, I13]);
+    repeated(false, 3_000).breaks(&[I10, I13]);
+}
