@@ -67,19 +67,21 @@ fn a_misspelled_type_fails_and_is_not_counted_as_delivered() {
     assert_fails(&report, &["no handler ran", "parcel.boked.v1", "parcel.booked.v1"]);
 }
 
-/// Runs a project with the saga and two programs that cannot be verified. `./ignoring` is a version of the saga that
+/// Runs a project with the saga, a client without a journal, and a program without instances.
+/// `./ignoring` is a version of the saga that
 /// starts well and handles nothing. Returns the exit code, all output, and the report of the recorded history.
 fn verify_project(flags: &str) -> (i32, String, Value) {
     let folder = Folder::new();
     let node = test_node("saga", folder.path());
     let program = node.get_program().display();
+    let tidings = binary();
     let project = format!(
         "nodes = 1
         [services.reminders]
         command = ['{program}', 'saga', '.']
         consume = {{ reminders = ['parcels'] }}
         [services.catalog]
-        command = ['true']
+        command = [{tidings:?}, 'consume', 'catalog', '--topic', 'parcels', '--', 'touch', 'seen']
         protocol = 'http'
         consume = {{ catalog = ['parcels'] }}
         [services.nightly]
@@ -88,7 +90,8 @@ fn verify_project(flags: &str) -> (i32, String, Value) {
         consume = {{ nightly = ['parcels'] }}"
     );
     folder.write("project.toml", project);
-    folder.write("verify.toml", publish("parcel.booked.v1", 20, GOOD));
+    let check = format!("check = 'test -e seen && {tidings:?} group show catalog'\n");
+    folder.write("verify.toml", check + &publish("parcel.booked.v1", 20, GOOD));
     folder.write_script("ignoring", &format!(r#"IGNORES_BOOKINGS=1 exec '{program}' "$@""#));
     folder.write_script("exiting", "exit 1");
     let flags = format!("--project project.toml --seed 7 --for 3s -o table {flags}");
@@ -104,7 +107,8 @@ fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run
     let (code, text, report) = verify_project("");
     assert_eq!(code, 0, "{text}");
     for part in [
-        "\nPASS without catalog, nightly ",
+        "\nPASS without nightly, the handlers of catalog ",
+        "passed    the final check",
         "on tidings.timers.reminders",
         "faults of --kill-every",
     ] {
@@ -112,7 +116,7 @@ fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run
     }
     assert!(!text.contains("never ran"), "{text}");
     let left_out = report["programs_left_out"].as_object().unwrap();
-    assert_eq!(left_out.keys().collect::<Vec<_>>(), ["catalog", "nightly"]);
+    assert_eq!(left_out.keys().collect::<Vec<_>>(), ["nightly"]);
 }
 
 mod slow {
@@ -161,7 +165,7 @@ mod slow {
     #[ignore = "slow"]
     fn a_deploy_that_is_broken_or_is_not_carried_out_does_not_pass() {
         for (deploy, words) in [
-            ("catalog=./exiting", "cannot be verified: it uses HTTP"),
+            ("catalog=/bin/false", "catalog.1 exited unexpectedly"),
             ("nightly=./exiting", "gives it no instance"),
             ("reminders=./exiting --deploy reminders=./ignoring", "named twice"),
             ("reminders=./exiting", "reminders.1 exited unexpectedly"),
@@ -173,6 +177,14 @@ mod slow {
                 "{deploy}: {text}"
             );
         }
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_failed_final_check_fails_the_run() {
+        let (code, text, report) = verify_project("--check ./exiting");
+        assert_eq!(code, 1, "{text}");
+        assert_fails(&report, &["the final check `./exiting` ended with exit status: 1"]);
     }
 
     /// After a failed event, later events of its key in the same batch come again although they

@@ -25,6 +25,8 @@ mod recorder;
 
 mod in_flight;
 
+mod handlers;
+
 mod journal;
 
 pub mod services;
@@ -38,6 +40,8 @@ mod inspect;
 pub mod broker;
 
 mod breaker;
+
+pub mod final_check;
 
 pub mod run;
 

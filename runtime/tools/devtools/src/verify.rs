@@ -41,6 +41,7 @@ use tidings_types::seam::{Rng, SplitMix};
 use crate::harness::bank::run::BankPlan;
 use crate::harness::bank::{run as bank_run, service as bank_service};
 use crate::harness::broker::FAILING_GROUP;
+use crate::harness::final_check::CheckCommand;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
 use crate::harness::nemesis::{ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
@@ -57,6 +58,7 @@ use crate::verify::system::{Builder, Deployment};
 const FOLDER: &str = ".tidings/verify";
 /// The publish file of a project, beside its project file.
 const PUBLISH_FILE: &str = "verify.toml";
+const RATE: u64 = 500;
 const KILL_INTERVAL: Duration = Duration::from_secs(15);
 const BREAK_INTERVAL: Duration = Duration::from_secs(20);
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(30);
@@ -81,7 +83,8 @@ The third service needs a database, which fails for one process (--break-every) 
 None of its events may become a dead letter, and it must recover by itself.
 
 With --project, the programs of a project file run as instances instead, and are also scaled and \
-deployed. Programs that use HTTP are left out, and the verdict names them. --partition-every cuts and delays links through proxies in this process, without root.
+deployed, in any language. The verdict names all that it does not cover, and --check adds a check of your own. \
+--partition-every cuts and delays links through proxies in this process, without root.
 
 With --workload bank, one stateful service moves money between accounts instead. A debit emits its \
 credit, and a hold expires by a timer unless it is captured. Afterwards the total must be unchanged, and \
@@ -105,7 +108,7 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
     /// Another workload instead of the three test services
-    #[arg(long, value_enum, value_name = "NAME", conflicts_with_all = ["own_services", "publish", "broker", "handler_time", "workers", "keys", "size"])]
+    #[arg(long, value_enum, value_name = "NAME", conflicts_with_all = ["program", "publish", "broker", "handler_time", "workers", "keys", "size"])]
     workload: Option<OtherWorkload>,
     /// Number of accounts of the bank; four of them are hot
     #[arg(long, default_value_t = 10_000, requires = "workload", value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000_000))]
@@ -117,7 +120,7 @@ pub struct Args {
     #[arg(long, requires = "workload")]
     restore: bool,
     /// Project file whose programs run as instances; the nodes then run no services
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["handler_time", "workers", "rate", "keys", "size"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["handler_time", "workers", "keys", "size"])]
     project: Option<PathBuf>,
     /// Run the test services in this many instances, and not in the nodes
     #[arg(long, value_name = "N", conflicts_with = "program", value_parser = clap::value_parser!(u16).range(1..=20))]
@@ -140,9 +143,9 @@ pub struct Args {
     /// Duration of the load
     #[arg(long = "for", default_value = "60s", value_parser = parse_duration, value_name = "DURATION")]
     wall: Duration,
-    /// Events per second
-    #[arg(long, default_value_t = 500, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    rate: u64,
+    /// Events per second; by default 500
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    rate: Option<u64>,
     /// Number of ordinary keys
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     keys: u64,
@@ -180,8 +183,19 @@ pub struct Args {
     #[arg(long, default_value = "0s", requires = "with_instances", value_parser = parse_duration, value_name = "DURATION")]
     scale_every: Duration,
     /// Replace the program of a service, one instance at a time, in the second third of the run; can be repeated
+    ///
+    /// A path replaces the program, and keeps its arguments. Several words, as in 'catalog=python3 v2.py', replace the
+    /// whole command, and run in the directory of the project file.
     #[arg(long, requires = "project", conflicts_with = "instances", value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
     deploy: Vec<NewVersion>,
+    /// Run this version of a service in one more instance for the second third of the run, and withdraw it; can be repeated
+    #[arg(long, requires = "project", conflicts_with = "instances", value_parser = parse_new_version, value_name = "SERVICE=PROGRAM")]
+    canary: Vec<NewVersion>,
+    /// Shell command that checks the effects once all events are settled; the run fails unless it exits with 0
+    ///
+    /// All processes still run, and TIDINGS_CLIENT__SERVER names the nodes. The default is `check` in the publish file.
+    #[arg(long, requires = "own_services", value_name = "COMMAND")]
+    check: Option<String>,
     /// Restart one process after the other at this interval, as for an update; --kill node or instance narrows that
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     restart_rolling: Duration,
@@ -203,7 +217,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", requires = "own_services")]
     publish: Option<PathBuf>,
     /// Check this recorded history instead of running nodes
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "data", "own_services", "deploy"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "data", "own_services", "deploy", "canary", "check"])]
     history: Option<PathBuf>,
     /// Program with your own services, which each node runs, built on Node::from_env()
     #[arg(last = true, value_name = "PROGRAM", requires = "publish")]
@@ -220,6 +234,7 @@ impl Args {
             self.restart_rolling + self.replace_every + self.join_every + self.scale_every;
         let is_changing = !changes.is_zero()
             || !self.deploy.is_empty()
+            || !self.canary.is_empty()
             || self.broker.is_some() && !self.pause_every.is_zero()
             || self.grow_to.is_some();
         if is_changing { Duration::ZERO } else { KILL_INTERVAL }
@@ -249,12 +264,25 @@ impl Args {
 
     /// The file that describes the events for the user's services.
     fn publish_file(&self) -> Option<PathBuf> {
-        self.publish.clone().or_else(|| Some(self.project.as_ref()?.with_file_name(PUBLISH_FILE)))
+        let project = self.project.as_ref().filter(|_| self.workload.is_none());
+        self.publish.clone().or_else(|| Some(project?.with_file_name(PUBLISH_FILE)))
+    }
+
+    /// The flag runs in the current directory, and the `check` of the publish file runs beside that file.
+    fn check_command(&self, of_file: Option<String>, log: &Path) -> Option<CheckCommand> {
+        let (line, work_dir) = match &self.check {
+            Some(line) => (line.clone(), ".".into()),
+            None => (of_file?, self.publish_file()?.with_file_name(".")),
+        };
+        Some(CheckCommand { line, work_dir, log: log.with_extension("check.log") })
     }
 
     /// Refuses faults that would hit nothing.
     fn check(&self, n_nodes: u16) -> Result<(), CliError> {
         let usage = |what: &str, help| Err(CliError::Usage { what: what.to_owned(), help });
+        if self.rate.is_some() && self.project.is_some() && self.workload.is_none() {
+            return usage("--rate does not apply to a project", "set `rate` in the publish file");
+        }
         if self.break_every.is_some_and(|it| !it.is_zero())
             && self.instances.unwrap_or(n_nodes) == 1
         {
@@ -288,7 +316,7 @@ impl Args {
     }
 
     fn faults(&self, n_nodes: u16, deployments: &[Deployment]) -> Faults {
-        let deployed = deployments.iter().filter(|it| it.new_program.is_some());
+        let deployed = deployments.iter().filter(|it| it.new_version.is_some());
         Faults {
             n_nodes,
             kill_interval: self.kill_interval(),
@@ -307,6 +335,7 @@ impl Args {
             },
             outage_interval: self.database_interval(self.outage_every, OUTAGE_INTERVAL),
             n_deployed: deployed.map(|it| u32::from(it.n_instances_max)).sum(),
+            has_canaries: !self.canary.is_empty(),
             role: match self.kill {
                 Victims::Leader => Role::Leader,
                 Victims::Follower => Role::Follower,
@@ -398,14 +427,18 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
     let (name, held) = free_name(folder, seed)?;
     let Args { rate, wall, keys, size, .. } = *args;
-    let (streams, allowed) =
-        match args.publish_file().as_deref().map(publishers::read).transpose()? {
-            Some(file) => (file.publish, Some(file.group)),
-            None => {
-                let topic = args.test_groups().1.to_owned();
-                (vec![Stream { topic, ..Stream::of_own(rate, keys, size) }], None)
-            }
-        };
+    let (streams, allowed, check) = match args
+        .publish_file()
+        .as_deref()
+        .map(publishers::read)
+        .transpose()?
+    {
+        Some(file) => (file.publish, Some(file.group), file.check),
+        None => {
+            let topic = args.test_groups().1.to_owned();
+            (vec![Stream { topic, ..Stream::of_own(rate.unwrap_or(RATE), keys, size) }], None, None)
+        }
+    };
     let workload = Workload { seed, wall, streams };
     let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
     let (program, deployments) = programs(args, project.as_ref(), &workload)?;
@@ -439,6 +472,7 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
     let system = builder.build(deployments)?;
     let history = folder.join(format!("{name}.jsonl"));
     let plan = RunPlan {
+        check: args.check_command(check, &log),
         programs_left_out: project.as_ref().map(project::left_out).unwrap_or_default(),
         flags_without_effect: schedule::flags_without_effect(faults, &planned),
         workload,
@@ -471,7 +505,9 @@ fn programs(
     };
     let is_scaled = !args.scale_every.is_zero();
     Ok(match (project, args.instances) {
-        (Some(project), _) => (serve, project::deployments(project, &args.deploy, is_scaled)?),
+        (Some(project), _) => {
+            (serve, project::deployments(project, (&args.deploy, &args.canary), is_scaled)?)
+        }
         (None, Some(n)) => {
             (serve, vec![project::of_test_services(&test, args.test_groups(), n, is_scaled)])
         }
@@ -555,7 +591,7 @@ fn command(args: &Args, seed: u64) -> String {
         ("processes", args.processes.to_string(), "3"),
         ("join-every", show_duration(args.join_every), "0s"),
         ("for", show_duration(args.wall), "1m"),
-        ("rate", args.rate.to_string(), "500"),
+        ("rate", args.rate.unwrap_or(RATE).to_string(), "500"),
         ("keys", args.keys.to_string(), "100"),
         ("size", args.size.to_string(), "256"),
         ("handler-time", show_duration(args.handler_time), "200ms"),
@@ -572,9 +608,14 @@ fn command(args: &Args, seed: u64) -> String {
         ("replace-every", show_duration(args.replace_every), "0s"),
         ("grow-to", args.grow_to.unwrap_or_default().to_string(), "0"),
         ("publish", args.publish.as_deref().map(path).unwrap_or_default(), ""),
+        ("check", args.check.clone().unwrap_or_default(), ""),
     ];
-    let deploys = args.deploy.iter().map(|it| format!("{}={}", it.service, path(&it.program)));
-    let asked = asked.into_iter().chain(deploys.map(|value| ("deploy", value, "")));
+    let versions = [("deploy", &args.deploy), ("canary", &args.canary)].into_iter().flat_map(
+        |(flag, versions)| {
+            versions.iter().map(move |it| (flag, format!("{}={}", it.service, it.program), ""))
+        },
+    );
+    let asked = asked.into_iter().chain(versions);
     let asked = asked.filter(|(_, value, default)| value != default);
     let flags: String =
         asked.map(|(name, value, _)| format!(" --{name} {}", shell_quote(&value))).collect();

@@ -69,7 +69,7 @@ impl Inspector {
         // These groups copy events that a broker stores.
         groups.retain(|group| !group.name.starts_with("bridge."));
         // The group of a broadcast service ends with its instance, and the next instance starts again.
-        for group in groups.extract_if(.., |group| is_of_one_instance(&group.name)) {
+        for group in groups.extract_if(.., |group| self.is_of_one_instance(&group.name)) {
             self.journal.update_group(&group.name, |summary| {
                 summary.replays = true;
                 if summary.n_dead_letters < group.dead_letters {
@@ -238,6 +238,7 @@ impl Inspector {
         if let Some((event, is_whole)) = self.workload.recognise(info) {
             let (node, offset) = (self.node, info.offset);
             self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
+            self.journal.infer_ignored(topic, offset, event);
         }
     }
 
@@ -252,9 +253,12 @@ impl Inspector {
             is_fatal: dead_letter.reason != "attempts_exhausted",
         });
     }
-}
 
-fn is_of_one_instance(group: &str) -> bool {
-    let owner = service_of(group).1.and_then(GroupOwner::parse);
-    matches!(owner, Some(GroupOwner::Process(process)) if process.is_instance())
+    fn is_of_one_instance(&self, group: &str) -> bool {
+        match service_of(group).1.and_then(GroupOwner::parse) {
+            Some(GroupOwner::Process(process)) => process.is_instance(),
+            Some(GroupOwner::Directory(_)) => self.journal.is_of_client(group),
+            None => false,
+        }
+    }
 }

@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
-use tidings_checker::history::{HandlerOutcome, HistoryEvent, Key};
+use tidings_checker::history::{HandlerOutcome, HistoryEvent};
 use tidings_checker::program::{GroupSummary, ProgramSummary};
 use tidings_types::name::service_of;
 use tidings_types::timer::EXPIRY_TYPE;
 use tokio::sync::watch;
 
+use crate::harness::handlers::{Handler, Handlers};
 use crate::harness::in_flight::{InFlight, Position, Subscription};
 use crate::harness::load::Address;
 use crate::harness::recorder::Recorder;
@@ -59,8 +60,13 @@ struct Inner {
     /// Node 1 is the first.
     nodes: Vec<NodeJournal>,
     in_flight: InFlight,
-    /// The highest epoch in which a group has handled a key of a topic.
-    epochs: BTreeMap<(Subscription, Key), u64>,
+    /// By the name of the service.
+    handlers: BTreeMap<String, Handlers>,
+    /// The services whose programs are clients of the HTTP API.
+    client_services: BTreeSet<String>,
+    /// Group and number of the events of these services that the history has as started or ignored.
+    seen_by_clients: BTreeSet<(u32, u64)>,
+    began_us: u64,
     /// Handlers that started on the events of each stream.
     n_started_by_stream: BTreeMap<usize, u64>,
     /// Handlers of each service, and how often they started on any event.
@@ -78,23 +84,14 @@ struct NodeJournal {
     is_running: bool,
     /// Processes that have connected so far.
     n_connections: u64,
-    is_connected: bool,
+    /// An instance can consist of several processes, such as the workers of a web server.
+    n_connected: u64,
     /// Handler calls of the current process.
     n_started: u64,
-    suspension: Option<Suspension>,
     /// The groups for which its processes have handlers.
     groups: BTreeSet<String>,
     /// Whether its program was replaced.
     has_new_version: bool,
-}
-
-/// The last time that a process was stopped and continued.
-#[derive(Debug)]
-struct Suspension {
-    since_us: u64,
-    until_us: u64,
-    /// Workers that have written a line since.
-    workers: BTreeSet<u64>,
 }
 
 impl Journal {
@@ -113,7 +110,10 @@ impl Journal {
             names,
             nodes,
             in_flight: InFlight::default(),
-            epochs: BTreeMap::new(),
+            handlers: BTreeMap::new(),
+            client_services: BTreeSet::new(),
+            seen_by_clients: BTreeSet::new(),
+            began_us: now_us(),
             n_started_by_stream: BTreeMap::new(),
             services: BTreeMap::new(),
             running: BTreeSet::new(),
@@ -132,12 +132,15 @@ impl Journal {
             while let Ok((stream, _)) = listener.accept() {
                 let process = journal.lock(|inner| {
                     let of_node = inner.node(node);
-                    of_node.is_connected = true;
+                    of_node.n_connected += 1;
                     of_node.n_connections += 1;
                     of_node.n_connections
                 });
-                journal.read(node, process, stream);
-                journal.lock(|inner| inner.node(node).is_connected = false);
+                let journal = journal.clone();
+                std::thread::spawn(move || {
+                    journal.read(node, process, stream);
+                    journal.lock(|inner| inner.node(node).n_connected -= 1);
+                });
             }
         };
         std::thread::Builder::new().name("verify-journal".to_owned()).spawn(read)?;
@@ -154,11 +157,7 @@ impl Journal {
                 // The author has not written this handler.
                 Some(JournalLine::Handler { kind, .. }) if kind == EXPIRY_TYPE => {}
                 Some(JournalLine::Handler { group, topic, kind }) => {
-                    inner.node(node).groups.insert(group.clone());
-                    let (service, handler) = (inner.service(&group), (topic, kind));
-                    if !service.handlers.contains(&handler) {
-                        service.handlers.push(handler);
-                    }
+                    inner.add_handler(node, &group, (topic, kind));
                 }
                 None => inner.n_garbled += 1,
             });
@@ -171,6 +170,43 @@ impl Journal {
         self.lock(|inner| inner.names.groups = groups);
     }
 
+    pub(super) fn add_client_service(&self, service: String) {
+        self.lock(|inner| inner.client_services.insert(service));
+    }
+
+    /// Whether the program of this group is a client of the HTTP API.
+    pub(super) fn is_of_client(&self, group: &str) -> bool {
+        self.lock(|inner| inner.client_services.contains(service_of(group).0))
+    }
+
+    /// The handlers that only the new version of a service has.
+    pub(super) fn added_handlers(&self, service: &str) -> Vec<Handler> {
+        self.lock(|inner| inner.handlers.get(service).map(Handlers::added).unwrap_or_default())
+    }
+
+    /// An event was found in the log after the drain. A client never gets an event for which it has no handler, so
+    /// no journal says that the event was ignored, or when.
+    pub(super) fn infer_ignored(&self, topic: u32, offset: u64, event: u64) {
+        self.lock(|inner| {
+            let Some(stream) = inner.workload.streams.get(inner.workload.place(event).0) else {
+                return;
+            };
+            for (group, name) in (1..).zip(&inner.names.groups) {
+                if inner.client_services.contains(name)
+                    && inner
+                        .handlers
+                        .get(name)
+                        .is_some_and(|it| it.may_ignore(&stream.topic, &stream.kind))
+                    && inner.seen_by_clients.insert((group, event))
+                {
+                    inner
+                        .recorder
+                        .record_at(inner.began_us, HistoryEvent::Ignored { group, topic, offset });
+                }
+            }
+        });
+    }
+
     pub(super) fn names(&self) -> Names {
         self.lock(|inner| inner.names.clone())
     }
@@ -181,7 +217,7 @@ impl Journal {
             inner.recorder.record(HistoryEvent::Up { node });
             let of_node = inner.node(node);
             (of_node.incarnation, of_node.is_running) = (of_node.incarnation + 1, true);
-            (of_node.suspension, of_node.n_started) = (None, 0);
+            of_node.n_started = 0;
             of_node.incarnation
         });
         self.set_address(node, Address { incarnation, port: None });
@@ -213,17 +249,16 @@ impl Journal {
         });
     }
 
-    /// A process of this node was continued, after it was stopped at this time.
-    pub(super) fn resumed(&self, node: u32, since_us: u64) {
-        let suspension = Suspension { since_us, until_us: now_us(), workers: BTreeSet::new() };
-        self.lock(|inner| inner.node(node).suspension = Some(suspension));
+    /// Whether a process of this node still has its journal open.
+    pub(super) fn is_connected(&self, node: u32) -> bool {
+        self.lock(|inner| 0 < inner.node(node).n_connected)
     }
 
     /// The process of this node has ended: waits for the rest of its journal.
     #[expect(clippy::disallowed_methods, reason = "the thread that reads the journal ends at once")]
     pub(super) fn end(&self, node: u32) {
         let deadline = Instant::now() + REST_TIMEOUT;
-        while self.lock(|inner| inner.node(node).is_connected) && Instant::now() < deadline {
+        while self.is_connected(node) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.lock(|inner| inner.node(node).is_running = false);
@@ -266,7 +301,7 @@ impl Journal {
         self.lock(|inner| ProgramSummary {
             types: inner.workload.types(&inner.n_started_by_stream),
             groups: inner.services.clone(),
-            allowed: BTreeMap::new(),
+            ..ProgramSummary::default()
         })
     }
 
@@ -316,6 +351,19 @@ impl Inner {
         self.services.entry(service_of(group).0.to_owned()).or_default()
     }
 
+    fn add_handler(&mut self, node: u32, group: &str, handler: Handler) {
+        self.node(node).groups.insert(group.to_owned());
+        let is_new = self.node(node).has_new_version;
+        self.handlers.entry(group.to_owned()).or_default().add(handler.clone(), is_new);
+        let service = self.service(group);
+        if is_new {
+            service.new_version.get_or_insert_default();
+        }
+        if !service.handlers.contains(&handler) {
+            service.handlers.push(handler);
+        }
+    }
+
     /// Returns how many events of the ended process may be unsettled, and how many handlers still ran.
     fn end_process(&mut self, node: u32) -> (u64, u64) {
         let n_before = self.running.len();
@@ -358,7 +406,6 @@ impl Inner {
         self.count(node, entry, place.is_some());
         let Some((group, topic)) = place else { return };
         let worker = process * WORKERS_OF_PROCESS + number;
-        let decided_us = self.node(node).decided_at(number, at_us);
         let handler = (node, worker, topic, offset);
         let outcome = match &entry.step {
             HandlerStep::Start { id, attempt, fence } => {
@@ -368,9 +415,9 @@ impl Inner {
                 self.node(node).n_started += 1;
                 self.in_flight.start(node, (group, topic), offset);
                 let key = self.workload.key(event);
-                let newest = self.epochs.entry(((group, topic), key)).or_default();
-                *newest = (*newest).max(*fence);
-                let at_us = if *fence < *newest { decided_us } else { at_us };
+                if self.client_services.contains(&entry.group) {
+                    self.seen_by_clients.insert((group, event));
+                }
                 let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
                 return self.recorder.record_at(
                     at_us,
@@ -408,24 +455,6 @@ impl Inner {
         }
     }
 }
-
-impl NodeJournal {
-    /// When a worker may have decided to start the event whose line has this time: if its process was
-    /// stopped between the two, before the suspension. Only a fencing token can stop such a handler.
-    fn decided_at(&mut self, worker: u64, at_us: u64) -> u64 {
-        let Some(suspension) =
-            self.suspension.as_mut().filter(|suspension| suspension.until_us <= at_us)
-        else {
-            return at_us;
-        };
-        let is_first = suspension.workers.insert(worker);
-        let was_stopped = is_first && at_us < suspension.until_us + DECISION_US;
-        if was_stopped { suspension.since_us } else { at_us }
-    }
-}
-
-/// A worker that has decided to start an event calls the handler within this time.
-const DECISION_US: u64 = 20_000;
 
 #[cfg(test)]
 mod tests {
@@ -479,18 +508,5 @@ mod tests {
             HistoryEvent::Ended { offset: 5, outcome: HandlerOutcome::Done, .. }
         ));
         assert_eq!(seen[4], HistoryEvent::Down { node: 2, in_flight: 1 });
-    }
-
-    /// A handler whose process was stopped right before it wrote its line counts from then on. The
-    /// next one of the same worker had to ask again whether it may start.
-    #[test]
-    fn one_late_start_of_a_worker_was_decided_before_the_suspension() {
-        let (since_us, until_us) = (1_000_000, 2_500_000);
-        let suspension = Some(Suspension { since_us, until_us, workers: BTreeSet::new() });
-        let mut node = NodeJournal { suspension, ..NodeJournal::default() };
-        assert_eq!(node.decided_at(1, 900_000), 900_000);
-        assert_eq!(node.decided_at(1, 2_500_100), since_us);
-        assert_eq!(node.decided_at(1, 2_500_200), 2_500_200);
-        assert_eq!(node.decided_at(2, 2_600_000), 2_600_000, "it was idle");
     }
 }

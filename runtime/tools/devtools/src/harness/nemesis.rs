@@ -1,22 +1,27 @@
 //! Injects the scheduled faults into the nodes and instances, and restarts them after each.
 
+mod canaries;
 mod changes;
 mod dependency;
 mod instances;
 mod partitions;
 
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use rustix::process::Signal;
 use thiserror::Error;
 use tidings::api::routes::ShowStatus;
 use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
-use tidings_client::Connection;
+use tidings_client::{Connection, NodeClient};
+use tidings_config::config::Config;
 use tidings_launcher::process::{NodeCommand, NodeProcess};
-use tidings_launcher::readiness::{GROUPS_CHECK, failed_check};
+use tidings_launcher::ready_check::{
+    GROUPS_CHECK, ReadyCheck, Started, first_failure, poll_interval,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -35,7 +40,6 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the first acknowledgement after a kill.
 const FIRST_ACK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to look for a leader to kill.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,6 +69,7 @@ pub struct NodeSetup {
     pub new_version: Option<NodeCommand>,
     /// HTTP port.
     pub port: u16,
+    pub checks: Vec<ReadyCheck>,
     /// The socket of its `log.handlers`.
     pub journal: PathBuf,
     /// The data directory. It does not exist for an instance that keeps no data.
@@ -79,8 +84,8 @@ pub(super) enum NodeFailure {
     System(#[from] io::Error),
     #[error("{name} exited unexpectedly: {status}")]
     Ended { name: String, status: std::process::ExitStatus },
-    #[error("{0} did not become ready within {READY_TIMEOUT:?}")]
-    NotReady(String),
+    #[error("{name} did not become ready within {READY_TIMEOUT:?}: {reason}")]
+    NotReady { name: String, reason: String },
     #[error("{name} is refused: {reason}")]
     Refused { name: String, reason: String },
     #[error("{0} was still running {TERMINATE_TIMEOUT:?} after SIGTERM")]
@@ -110,6 +115,7 @@ pub(super) struct Nemesis {
 struct Node {
     setup: NodeSetup,
     process: Option<NodeProcess>,
+    started_at: SystemTime,
     /// The node has joined the cluster and was not replaced, or the instance is within the number
     /// that its service is scaled to.
     should_run: bool,
@@ -126,7 +132,12 @@ impl Nemesis {
         let (n_nodes, n_started, mut nodes) = (n_nodes.into(), n_first.into(), Vec::new());
         for (node, setup) in (1..).zip(processes) {
             journal.listen(node, &setup.journal)?;
-            nodes.push(Node { setup, process: None, should_run: node <= n_started });
+            nodes.push(Node {
+                setup,
+                process: None,
+                started_at: SystemTime::now(),
+                should_run: node <= n_started,
+            });
         }
         let network = Network::start(proxies)?;
         Ok(Self { journal, recorder, nodes, n_nodes, n_started, services, network, loses_data })
@@ -161,20 +172,39 @@ impl Nemesis {
     }
 
     async fn wait_until_ready(&mut self, node: u32) -> Result<(), NodeFailure> {
-        let port = self.node(node).setup.port;
-        let deadline = Instant::now() + READY_TIMEOUT;
-        while Instant::now() < deadline {
-            let Some(check) = failed_check(port).await else {
-                self.journal.ready(node, port);
-                return Ok(());
-            };
+        let (client, deadline) = (self.client(), Instant::now() + READY_TIMEOUT);
+        let Node { setup, process, started_at, .. } = self.node(node);
+        let (name, port, checks) = (setup.name.clone(), setup.port, setup.checks.clone());
+        let process =
+            Started { pid: process.as_ref().expect("it was started").id(), at: *started_at };
+        while let Some(check) = first_failure(&checks, process, &client).await {
             if check.check == GROUPS_CHECK {
-                return Err(NodeFailure::Refused { name: self.name(node), reason: check.detail });
+                return Err(NodeFailure::Refused { name, reason: check.detail });
             }
             self.check_running()?;
-            sleep(READY_POLL_INTERVAL).await;
+            if deadline < Instant::now() {
+                return Err(NodeFailure::NotReady { name, reason: check.detail });
+            }
+            sleep(poll_interval(&checks)).await;
         }
-        Err(NodeFailure::NotReady(self.name(node)))
+        self.journal.ready(node, port);
+        Ok(())
+    }
+
+    /// A client of the cluster, which passes through no proxy.
+    fn client(&self) -> NodeClient {
+        let mut config = Config::default();
+        config.client.server = self.urls(&self.members());
+        NodeClient::new(&config)
+    }
+
+    /// The URLs of these processes, with commas.
+    fn urls(&self, processes: &[u32]) -> String {
+        let chosen = (1..).zip(&self.nodes).filter(|(number, _)| processes.contains(number));
+        chosen
+            .map(|(_, it)| format!("http://127.0.0.1:{}", it.setup.port))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 
     /// Executes the schedule, relative to the start of the load, and reports each fault.
@@ -206,8 +236,8 @@ impl Nemesis {
         let name = self.name(node);
         let (what, returned) = match fault {
             Fault::Suspend { lasts } => {
-                let since_us = self.suspend(node, lasts).await?;
-                self.journal.resumed(node, since_us);
+                self.suspend(node, lasts).await?;
+                self.recorder.record(HistoryEvent::Resumed { node });
                 self.node(node).process.as_ref().map(NodeProcess::resume).transpose()?;
                 return Ok(format!("{name}  SIGSTOP for {} ms", lasts.as_millis()));
             }
@@ -218,6 +248,8 @@ impl Nemesis {
             Fault::Break { choice, lasts } => return self.break_process(choice, lasts).await,
             Fault::Outage { lasts } => return self.outage(lasts).await,
             Fault::Deploy => return self.deploy_next().await,
+            Fault::StartCanaries => return self.start_canaries().await,
+            Fault::WithdrawCanaries => return self.withdraw_canaries().await,
             Fault::Restart { down } => ("SIGTERM", self.restart(node, down).await?),
             Fault::Join => {
                 let (node, took) = self.join(None).await?;
@@ -345,11 +377,24 @@ impl Nemesis {
     /// Waits until a process that got SIGTERM has exited without an error.
     async fn wait_for_exit(&mut self, node: u32) -> Result<(), NodeFailure> {
         let Some(mut process) = self.node(node).process.take() else { return Ok(()) };
-        match process.wait(TERMINATE_TIMEOUT).await? {
-            Some(status) if status.success() => Ok(()),
-            Some(status) => Err(NodeFailure::Ended { name: self.name(node), status }),
-            None => Err(NodeFailure::NotStopped(self.name(node))),
+        let (name, deadline) = (self.name(node), Instant::now() + TERMINATE_TIMEOUT);
+        let Some(status) = process.wait(TERMINATE_TIMEOUT).await? else {
+            return Err(NodeFailure::NotStopped(name));
+        };
+        // Wrappers and web servers end by the signal itself, which a shell reports with 128 added.
+        let signal = status.signal().or_else(|| Some(status.code()? - 128));
+        let is_terminated = self.is_client(node) && signal == Some(Signal::TERM.as_raw());
+        if !status.success() && !is_terminated {
+            return Err(NodeFailure::Ended { name, status });
         }
+        process.terminate_orphans();
+        while self.journal.is_connected(node) {
+            if deadline < Instant::now() {
+                return Err(NodeFailure::NotStopped(name));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     fn node(&mut self, node: u32) -> &mut Node {
@@ -362,11 +407,10 @@ impl Nemesis {
 
     /// The calling thread must outlive the node, because Linux kills the node with it.
     fn spawn(&mut self, node: u32) -> Result<(), NodeFailure> {
-        let mut command = self.node(node).setup.command.command()?;
-        // In its own process group, so that Ctrl-C does not reach it directly.
-        command.process_group(0);
+        let command = self.command_of(node)?.command()?;
         self.journal.started(node);
-        self.node(node).process = Some(NodeProcess::start(command)?);
+        self.node(node).started_at = SystemTime::now();
+        self.node(node).process = Some(NodeProcess::start_group(command)?);
         Ok(())
     }
 
@@ -414,13 +458,12 @@ impl Nemesis {
         Ok(format!("ready again after {:.0?}{acked}", ready?))
     }
 
-    /// Stops a process with a signal, and returns when that was.
-    async fn suspend(&mut self, node: u32, lasts: Duration) -> Result<u64, NodeFailure> {
-        let since_us = now_us();
+    /// Stops a process with a signal, and waits.
+    async fn suspend(&mut self, node: u32, lasts: Duration) -> Result<(), NodeFailure> {
         self.node(node).process.as_ref().map(NodeProcess::suspend).transpose()?;
         self.fault(node, "pause");
         sleep(lasts).await;
-        Ok(since_us)
+        Ok(())
     }
 
     fn fault(&self, node: u32, what: &str) {

@@ -10,8 +10,9 @@ use indicatif::ProgressBar;
 use tidings::api::routes::CreateTopic;
 use tidings::api::{GroupInfo, NewTopic};
 use tidings_checker::history::{HistoryEvent, RunInfo};
-use tidings_checker::program::{Allowance, ProgramSummary};
+use tidings_checker::program::{Allowance, FinalCheck, ProgramSummary};
 use tidings_client::Connection;
+use tidings_types::filter::ANY_TYPE;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep};
@@ -19,10 +20,11 @@ use tokio::time::{Instant, interval, sleep};
 use crate::harness::NoAnswer;
 use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
+use crate::harness::final_check::CheckCommand;
 use crate::harness::inspect::Inspector;
 use crate::harness::journal::Journal;
 use crate::harness::load::Load;
-use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, System};
+use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, ServiceSetup, System};
 use crate::harness::publish::{self, Acks};
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
@@ -38,6 +40,8 @@ const SHOW_INTERVAL: Duration = Duration::from_millis(200);
 const TRIES: u32 = 5;
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 const AGREE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A client that has named no handler this long after it was ready writes no journal.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most panics that are recorded.
 const PANICS_MAX: usize = 20;
 
@@ -56,6 +60,7 @@ pub struct RunPlan {
     /// The flags that ask for faults, and have got none.
     pub flags_without_effect: Vec<String>,
     pub history: PathBuf,
+    pub check: Option<CheckCommand>,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
     pub dead_letters: Option<NodeSetup>,
 }
@@ -122,6 +127,7 @@ pub(super) fn expected(plan: &RunPlan) -> RunInfo {
         // Only users' services.
         has_batches: *attempts_max == 0,
         first_instance: system.services.first().map(|service| service.processes.start),
+        clients: system.services.iter().flat_map(ServiceSetup::clients).collect(),
         dependent_group: None,
         programs_left_out: plan.programs_left_out.clone(),
         flags_without_effect: plan.flags_without_effect.clone(),
@@ -135,7 +141,7 @@ async fn all(
     doubts: &mut InconclusiveReasons,
 ) {
     let info = expected(&plan);
-    let RunPlan { workload, planned, system, dead_letters, allowed, .. } = plan;
+    let RunPlan { workload, planned, system, dead_letters, allowed, check, .. } = plan;
     let workload = Arc::new(workload);
     let logs: Vec<_> = system.processes.iter().map(|node| node.command.log.clone()).collect();
     let nodes = 1..=u32::from(system.n_nodes);
@@ -151,19 +157,17 @@ async fn all(
             Ok(nemesis) => nemesis,
             Err(error) => return doubts.push(NodeFailure::from(error).to_string()),
         };
-    let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
+    let summary =
+        |check| Some(ProgramSummary { allowed: allowed.clone()?, check, ..journal.summary() });
     let mut first = inspectors().next().expect("there is a node");
     let groups = match begin(&mut nemesis, &mut first).await {
         Ok(groups) => groups,
         // The first start fails for reasons such as a full disk or a bad directory.
         Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
     };
-    if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
-        recorder.record_first(HistoryEvent::Run(RunInfo {
-            acknowledged_min: 0,
-            faults_min: 0,
-            ..info
-        }));
+    if let Some(summary) = summary(None).filter(|summary| !summary.mistakes_in_file().is_empty()) {
+        let info = RunInfo { acknowledged_min: 0, faults_min: 0, ..info };
+        recorder.record_first(HistoryEvent::Run(info));
         return recorder.record(HistoryEvent::Program(summary));
     }
     let dependent_group = journal.names().group(DEPENDENT_GROUP);
@@ -190,7 +194,8 @@ async fn all(
             Some(setup) => read_broker(setup, &nemesis, timeout, screen, doubts).await,
             None => read_everything(inspectors.collect(), &journal, timeout, screen, doubts).await,
         }
-        summary().into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
+        let summary = summary(final_check(check, &nemesis, screen).await);
+        summary.into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
         if let Err(error) = nemesis.terminate().await {
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
         }
@@ -222,19 +227,49 @@ pub(super) async fn begin(
     };
     let mut groups = inspector.groups().await?;
     groups.retain(|group| !group.subscriptions.is_empty());
-    // A program names its handlers before it starts, but another thread reads its journal.
-    let deadline = Instant::now() + AGREE_TIMEOUT;
-    while !groups.iter().all(|it| nemesis.journal.summary().groups.contains_key(&it.service)) {
-        if deadline < Instant::now() {
-            return Err("the program does not name its handlers; build it with this version".into());
-        }
-        sleep(TRY_AGAIN).await;
-    }
+    wait_for_handlers(&nemesis.journal, &groups).await?;
     let services = nemesis.journal.summary().groups;
-    let replays = |group: &GroupInfo| services.get(&group.service).is_some_and(|it| it.replays);
-    groups.retain(|group| !topics(group).is_empty() && !replays(group));
+    let is_recorded = |group: &GroupInfo| {
+        services.get(&group.service).is_some_and(|it| !it.replays && !it.is_unobserved)
+    };
+    groups.retain(|group| !topics(group).is_empty() && is_recorded(group));
     nemesis.journal.set_groups(groups.iter().map(|group| group.name.clone()).collect());
     Ok((1..).zip(groups.iter().map(topics)).collect())
+}
+
+/// A program names its handlers before it starts, but another thread reads its journal. Only a client of the HTTP
+/// API may have no journal.
+async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<(), NoAnswer> {
+    let began = Instant::now();
+    for GroupInfo { service, subscriptions, .. } in groups {
+        while journal.summary().groups.get(service).is_none_or(|it| it.handlers.is_empty()) {
+            if journal.is_of_client(service) && JOURNAL_TIMEOUT < began.elapsed() {
+                journal.update_group(service, |summary| {
+                    summary.is_unobserved = true;
+                    summary.handlers = subscriptions
+                        .iter()
+                        .map(|it| (it.topic.clone(), ANY_TYPE.to_owned()))
+                        .collect();
+                });
+            } else if AGREE_TIMEOUT < began.elapsed() {
+                return Err(
+                    "the program does not name its handlers; build it with this version".into()
+                );
+            }
+            sleep(TRY_AGAIN).await;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn final_check(
+    check: Option<CheckCommand>,
+    nemesis: &Nemesis,
+    screen: Screen<'_>,
+) -> Option<FinalCheck> {
+    let check = check?;
+    (screen.say)(&format!("running the final check: {}", check.line));
+    Some(check.run(nemesis.address_variables()).await)
 }
 
 /// Injects the faults until the end of a load that has just started.
@@ -258,6 +293,7 @@ pub(super) async fn under_load(
     };
     let done = with_bar(&bar, || n_acknowledged.borrow().n_events, work).await;
     load.stop().await;
+    nemesis.forget_types_of_canaries(tell).await;
     bar.finish_and_clear();
     done
 }
@@ -381,9 +417,11 @@ pub(super) fn last_line(logs: &[PathBuf]) -> String {
     let texts = logs.iter().map(|log| std::fs::read(log).unwrap_or_default());
     let mut errors = texts.filter_map(|text| {
         let text = String::from_utf8_lossy(&text).into_owned();
-        let error = text
-            .lines()
-            .rfind(|line| line.to_lowercase().starts_with("error") || line.contains("ERROR"));
+        let error = text.lines().rfind(|line| {
+            line.to_lowercase().starts_with("error")
+                || line.contains("ERROR")
+                || line.contains("Error: ")
+        });
         error.map(str::to_owned)
     });
     errors.next_back().unwrap_or_else(|| "the logs say nothing".to_owned())

@@ -57,6 +57,10 @@ pub enum Fault {
     Scale { choice: u64 },
     /// The next instance gets the new version of its program.
     Deploy,
+    /// The canaries start beside the instances of their services.
+    StartCanaries,
+    /// The canaries stop for good.
+    WithdrawCanaries,
     /// Each call to the database fails in one process, which the choice decides.
     Break { choice: u64, lasts: Duration },
     /// The database is down for all processes: handlers and constructors fail.
@@ -132,6 +136,8 @@ pub struct Faults {
     pub outage_interval: Duration,
     /// Number of instances that get a new version, one at a time, in the second third of the load.
     pub n_deployed: u32,
+    /// Whether canaries run during the second third of the load.
+    pub has_canaries: bool,
     pub role: Role,
 }
 
@@ -205,6 +211,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
         Fault::Partition { .. } => "--partition-every",
         Fault::Scale { .. } => "--scale-every",
         Fault::Deploy => "--deploy",
+        Fault::StartCanaries | Fault::WithdrawCanaries => "--canary",
         Fault::Break { .. } => "--break-every",
         Fault::Outage { .. } => "--outage-every",
     };
@@ -265,6 +272,13 @@ fn changes(rng: &mut SplitMix, wall: Duration, faults: Faults) -> Vec<ScheduledF
     for at in moments(rng, wall, faults.scale_interval) {
         let fault = Fault::Scale { choice: rng.next_u64() };
         planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
+    }
+    if faults.has_canaries {
+        for (at, fault) in
+            [(wall / 3, Fault::StartCanaries), (wall * 2 / 3, Fault::WithdrawCanaries)]
+        {
+            planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
+        }
     }
     for step in 0..faults.n_deployed {
         let at = (wall + wall * step / faults.n_deployed) / 3;
@@ -337,6 +351,7 @@ mod tests {
         break_interval: Duration::ZERO,
         outage_interval: Duration::ZERO,
         n_deployed: 0,
+        has_canaries: false,
         role: Role::Any,
     };
     const MANY: Faults = Faults {

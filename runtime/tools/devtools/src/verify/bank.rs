@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use tidings_checker::history::{HistoryEvent, Line, RunInfo};
+use tidings_checker::program::{FinalCheck, ProgramSummary};
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 
 use crate::harness::bank::audit::{Audit, audit};
 use crate::harness::bank::books::Books;
-use crate::verify::report::{VerifyResult, faults, last_lines, left_out};
+use crate::verify::report::{VerifyResult, faults, last_lines, left_out, passed_check};
 use crate::verify::setup::file_failed;
 
 /// Report of a run. Scripts rely on the names: fields are added and never renamed.
@@ -25,6 +26,9 @@ pub(super) struct BankReport {
     faults: BTreeMap<String, u64>,
     /// The cluster under test, and then the restored cluster.
     audits: Vec<Audit>,
+    /// Events that a deployed version or a canary has handled.
+    handled_by_new_version: u64,
+    final_check: Option<FinalCheck>,
     violations: Vec<String>,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
@@ -62,9 +66,11 @@ impl BankReport {
         let audits: Vec<_> = books.iter().map(audit).collect();
         let mut violations: Vec<_> = audits.iter().flat_map(Audit::violations).collect();
         let (mut run, mut unknown) = (&RunInfo::default(), 0);
+        let mut program = &ProgramSummary::default();
         for line in lines {
             match &line.seen {
                 HistoryEvent::Run(info) => run = info,
+                HistoryEvent::Program(summary) => program = summary,
                 HistoryEvent::Unknown { .. } => unknown += 1,
                 HistoryEvent::Panicked { message, .. } => {
                     violations.push(format!("no process fails by itself: {message}"));
@@ -72,6 +78,9 @@ impl BankReport {
                 _ => {}
             }
         }
+        violations.extend(program.failed_check().map(|failure| failure.what));
+        doubts.extend(program.doubts());
+        let new_versions = program.groups.values().filter_map(|group| group.new_version);
         if doubts.is_empty() {
             doubts.extend(too_little(run, lines, audits.first()));
         }
@@ -85,6 +94,8 @@ impl BankReport {
             unknown,
             faults: faults(lines),
             audits,
+            handled_by_new_version: new_versions.map(|it| it.n_succeeded).sum(),
+            final_check: program.check.clone(),
             violations,
             inconclusive: doubts,
             left_out: left_out(run).collect(),
@@ -103,6 +114,9 @@ impl BankReport {
         let kinds: Vec<_> = self.faults.iter().map(|(what, n)| format!("{what} {n}")).collect();
         let mut text = row("faults", self.faults.values().sum(), &kinds.join(", "));
         text += &row("unknown", self.unknown, "no definite response; repeated with the same id");
+        if 0 < self.handled_by_new_version {
+            text += &row("new version", self.handled_by_new_version, "events handled");
+        }
         for audit in &self.audits {
             let (nodes, total) = (count_noun(audit.nodes, "node"), audit.total_cents);
             text += &format!("{}\n", audit.cluster);
@@ -115,6 +129,7 @@ impl BankReport {
             text += &row("  holds captured", audit.holds_captured, "their timers were cancelled");
             text += &row("  holds expired", audit.holds_expired, "");
         }
+        text += &passed_check(self.final_check.as_ref());
         let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
         text + &last_lines(
             (self.verdict, &[]),

@@ -1,7 +1,7 @@
 //! The services that a run starts as instances: the services of a project file, or the test services.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::Path;
 
 use tidings_command::error::CliError;
 use tidings_launcher::project::{Project, ProjectService, Protocol};
@@ -13,11 +13,26 @@ use crate::verify::system::Deployment;
 /// Scaling can give a service this many instances more than its project file does.
 const SPARE_INSTANCES: u16 = 2;
 
-/// The value of `--deploy`.
+/// The value of `--deploy` or `--canary`.
 #[derive(Clone, Debug)]
 pub(super) struct NewVersion {
     pub(super) service: String,
-    pub(super) program: PathBuf,
+    /// The path of a program, which keeps the arguments of the project file, or else a whole command line.
+    pub(super) program: String,
+}
+
+impl NewVersion {
+    fn of(&self, project: &Project) -> Result<ProjectService, CliError> {
+        let mut service = project.service(&self.service)?.clone();
+        if self.program.contains(' ') && !Path::new(&self.program).exists() {
+            service.program = "sh".into();
+            service.arguments = vec!["-c".to_owned(), format!("exec {}", self.program)];
+        } else {
+            // Instances start in the directory of the project file.
+            service.program = std::path::absolute(&self.program)?;
+        }
+        Ok(service)
+    }
 }
 
 pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
@@ -35,40 +50,45 @@ pub(super) fn left_out(project: &Project) -> BTreeMap<String, String> {
 }
 
 fn why_left_out(service: &ProjectService) -> Option<&'static str> {
-    if service.protocol != Protocol::Instance {
-        return Some("it uses HTTP, so its handlers cannot be observed");
-    }
     (service.n_instances == 0).then_some("the project file gives it no instance")
 }
 
 /// The other services of a project. All their programs must exist.
 pub(super) fn deployments(
     project: &Project,
-    new_versions: &[NewVersion],
+    (deploys, canaries): (&[NewVersion], &[NewVersion]),
     is_scaled: bool,
 ) -> Result<Vec<Deployment>, CliError> {
     let services = project.services.iter().filter(|it| why_left_out(it).is_none());
     if services.clone().next().is_none() {
-        let reason = "it needs a service with at least one instance, and not over HTTP".to_owned();
+        let reason = "it needs a service with at least one instance".to_owned();
         return Err(CliError::File { path: project.file.clone(), reason });
     }
-    let mut new_programs = BTreeMap::new();
-    for NewVersion { service, program } in new_versions {
-        // Instances start in the directory of the project file.
-        let program = std::path::absolute(program)?;
-        let new = ProjectService { program, ..project.service(service)?.clone() };
-        let is_repeated = new_programs.contains_key(&new.name);
+    let mut named = BTreeSet::new();
+    for version in deploys.iter().chain(canaries) {
+        let (new, is_repeated) = (version.of(project)?, !named.insert(&version.service));
         if let Some(why) = why_left_out(&new).or(is_repeated.then_some("it is named twice")) {
-            let what = format!("a deploy of {service} cannot be verified: {why}");
-            return Err(CliError::Usage { what, help: "leave out this --deploy; nothing was run" });
+            let what = format!("a deploy of {} cannot be verified: {why}", new.name);
+            return Err(CliError::Usage {
+                what,
+                help: "leave out this --deploy or --canary; nothing was run",
+            });
         }
         new.check_program()?;
-        new_programs.insert(new.name, new.program);
     }
     let checked = |service: &ProjectService| {
         service.check_program()?;
-        let new_program = new_programs.remove(&service.name);
-        Ok(Deployment { new_program, ..deployment(service.clone(), is_scaled) })
+        let among = |versions: &[NewVersion]| {
+            let version = versions.iter().find(|it| it.service == service.name.as_str());
+            version.map(|it| it.of(project)).transpose()
+        };
+        // The groups of a data directory would wait for the return of the canary.
+        let canary = among(canaries)?.map(|it| ProjectService { has_data_dir: false, ..it });
+        Ok(Deployment {
+            new_version: among(deploys)?,
+            canary,
+            ..deployment(service.clone(), is_scaled)
+        })
     };
     services.map(checked).collect()
 }
@@ -96,11 +116,14 @@ pub(super) fn of_test_services(
         env: BTreeMap::new(),
         first_port: None,
         has_data_dir: false,
+        has_port: true,
+        probe: None,
+        has_surge: false,
     };
     deployment(service, is_scaled)
 }
 
 fn deployment(service: ProjectService, is_scaled: bool) -> Deployment {
     let n_instances_max = service.n_instances + if is_scaled { SPARE_INSTANCES } else { 0 };
-    Deployment { service, n_instances_max, new_program: None }
+    Deployment { service, n_instances_max, new_version: None, canary: None }
 }

@@ -1,6 +1,8 @@
 //! The file that describes the events that are published to the user's services.
 //!
 //! ```toml
+//! check = "python3 check.py" # optional
+//!
 //! [[publish]]
 //! topic = "users"
 //! type = "user.signed_up.v1"
@@ -31,6 +33,8 @@ use crate::harness::workload::Stream;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PublishFile {
+    /// A command line that runs in the directory of the file.
+    pub(super) check: Option<String>,
     pub(super) publish: Vec<Stream>,
     #[serde(default)]
     pub(super) group: BTreeMap<String, Allowance>,

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::Serialize;
 use tidings_checker::history::{HistoryEvent, Installed, Line, RunInfo};
-use tidings_checker::program::{ProgramFailure, ProgramSummary};
+use tidings_checker::program::{FinalCheck, ProgramFailure, ProgramSummary};
 use tidings_checker::stats::HistoryStats;
 use tidings_checker::verdict::Verdict;
 use tidings_command::output::{count, count_noun, shell_quote};
@@ -48,6 +48,9 @@ pub(super) struct VerifyReport {
     has_program: bool,
     /// Groups that read their topics again at each start. Their deliveries are not checked.
     replaying_groups: Vec<String>,
+    /// Groups whose programs write no journal. Only their lag and their dead letters are checked.
+    unobserved_groups: Vec<String>,
+    final_check: Option<FinalCheck>,
     /// Why the run is inconclusive.
     inconclusive: Vec<String>,
     /// The programs of the project that were not started, by name, each with the reason.
@@ -74,6 +77,8 @@ impl VerifyReport {
         });
         let program_failures = program.map(ProgramSummary::failures).unwrap_or_default();
         let replaying = program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.replays);
+        let unobserved =
+            program.iter().flat_map(|it| &it.groups).filter(|(_, group)| group.is_unobserved);
         let good =
             run.dependent_group.map(|group| GoodEvents::of(lines, group)).unwrap_or_default();
         let violations: Vec<_> =
@@ -99,6 +104,8 @@ impl VerifyReport {
             violations,
             program_failures,
             replaying_groups: replaying.map(|(name, _)| name.clone()).collect(),
+            unobserved_groups: unobserved.map(|(name, _)| name.clone()).collect(),
+            final_check: program.and_then(|it| it.check.clone()),
             has_program: program.is_some(),
             inconclusive,
             not_checked: verdict
@@ -176,6 +183,13 @@ impl VerifyReport {
             count(stats.duplicates_bound)
         );
         row("duplicates", stats.duplicates, &bound);
+        if 0 < stats.late_starts {
+            row(
+                "late starts",
+                stats.late_starts,
+                "with an old fencing token, after a suspension or a lost lease",
+            );
+        }
         row("faults", stats.faults_installed, &self.faults_text());
         self.put_verdict(&mut text);
         text
@@ -191,11 +205,14 @@ impl VerifyReport {
     }
 
     fn put_verdict(&self, text: &mut String) {
+        *text += &passed_check(self.final_check.as_ref());
         for ProgramFailure { what, help } in &self.program_failures {
             *text += &format!("failed    {what}\n          {help}\n");
         }
         let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
-        let without: Vec<_> = self.programs_left_out.keys().map(String::as_str).collect();
+        let unobserved =
+            self.unobserved_groups.iter().map(|name| format!("the handlers of {name}"));
+        let without: Vec<_> = self.programs_left_out.keys().cloned().chain(unobserved).collect();
         *text += &last_lines(
             (self.verdict, &without),
             reasons,
@@ -203,6 +220,14 @@ impl VerifyReport {
             self.repeat_command.as_deref(),
         );
     }
+}
+
+/// The line about a final check that has passed.
+pub(super) fn passed_check(check: Option<&FinalCheck>) -> String {
+    let passed = check.filter(|check| check.failure.is_none());
+    passed
+        .map(|check| format!("passed    the final check `{}`\n", check.command))
+        .unwrap_or_default()
 }
 
 /// The programs and the faults that a run does not have.
@@ -218,7 +243,7 @@ pub(super) fn left_out(run: &RunInfo) -> impl Iterator<Item = String> {
 
 /// The end of every report: its reasons, and the line with its verdict and the programs that it does not cover.
 pub(super) fn last_lines(
-    (verdict, without): (VerifyResult, &[&str]),
+    (verdict, without): (VerifyResult, &[String]),
     [left_out, violations, inconclusive]: [&[String]; 3],
     history: &str,
     repeat_command: Option<&str>,

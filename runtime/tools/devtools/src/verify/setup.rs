@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tidings_command::error::CliError;
 use tidings_launcher::process::NodeCommand;
+use tidings_launcher::ready_check::ReadyCheck;
 use tidings_launcher::temporary::{self, TemporaryNode};
 
 use crate::harness::bank::run::Restore;
@@ -72,7 +73,8 @@ pub(super) fn nodes(
             command = command.setting("broker.url", url).setting("broker.topics", topics);
         }
         let (name, port, data) = (id.to_string(), node.port, node.data);
-        nodes.push(NodeSetup { name, command, new_version: None, port, journal, data });
+        let checks = vec![ReadyCheck::Readyz { port }];
+        nodes.push(NodeSetup { name, command, new_version: None, port, checks, journal, data });
     }
     Ok(nodes)
 }
@@ -97,7 +99,8 @@ pub(super) fn dead_letters(
         .setting("bridge.dead.topic", DEAD_LETTERS)
         .setting("bridge.dead.create", true);
     let (name, port, data) = (DEAD_LETTERS.to_owned(), node.port, node.data);
-    Ok(NodeSetup { name, command, new_version: None, port, journal: PathBuf::new(), data })
+    let checks = vec![ReadyCheck::Readyz { port }];
+    Ok(NodeSetup { name, command, new_version: None, port, checks, journal: PathBuf::new(), data })
 }
 
 /// A lone node with the service of the bank, which starts from a backup.

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 
 use tidings_command::error::CliError;
 use tidings_config::nodes::show_nodes;
 use tidings_launcher::ports;
-use tidings_launcher::project::{Placement, ProjectService};
+use tidings_launcher::project::{Placement, ProjectService, Protocol};
 use tidings_launcher::temporary::TemporaryNode;
 
 use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
@@ -19,8 +19,10 @@ pub(super) struct Deployment {
     pub(super) service: ProjectService,
     /// The most instances that run at one time.
     pub(super) n_instances_max: u16,
-    /// The program that replaces the program of the service during the run.
-    pub(super) new_program: Option<PathBuf>,
+    /// The version that replaces it during the run.
+    pub(super) new_version: Option<ProjectService>,
+    /// The version that runs beside it for a while.
+    pub(super) canary: Option<ProjectService>,
 }
 
 /// Builds a [`System`], first its nodes and then its instances.
@@ -53,53 +55,82 @@ impl Builder<'_> {
             }
             setup.command = command;
         }
-        let n_instances = deployments.iter().map(|it| it.n_instances_max).sum();
+        let n_instances =
+            deployments.iter().map(|it| it.n_instances_max + u16::from(it.canary.is_some())).sum();
         let mut ports = self.free_ports(n_instances)?.into_iter();
-        for deployment in deployments {
-            let Deployment { service, n_instances_max, .. } = &deployment;
+        for Deployment { service, n_instances_max, new_version, canary } in deployments {
             let credential_file = self.dir.scratch().join(format!("{}.secret", service.name));
             let first = self.next_number();
-            for (number, port) in (1..=*n_instances_max).zip(&mut ports) {
-                let instance = self.instance(&deployment, number, port, &credential_file)?;
-                self.system.processes.push(instance);
+            for (number, port) in (1..=n_instances_max).zip(&mut ports) {
+                let name = format!("{}.{number}", service.name);
+                self.add_instance((&service, new_version.as_ref()), name, port, &credential_file)?;
             }
-            let (service, processes) = (deployment.service, first..self.next_number());
-            self.system.services.push(ServiceSetup { service, credential_file, processes });
+            let processes = first..self.next_number();
+            for (canary, port) in canary.iter().zip(&mut ports) {
+                self.add_instance(
+                    (canary, None),
+                    format!("{}.canary", service.name),
+                    port,
+                    &credential_file,
+                )?;
+            }
+            let canary = canary.map(|_| processes.end);
+            self.system.services.push(ServiceSetup { service, credential_file, processes, canary });
         }
         Ok(self.system)
     }
 
-    fn instance(
+    fn add_instance(
         &mut self,
-        Deployment { service, new_program, .. }: &Deployment,
-        number: u16,
+        (service, new_version): (&ProjectService, Option<&ProjectService>),
+        name: String,
         port: u16,
         credential_file: &Path,
-    ) -> Result<NodeSetup, CliError> {
-        let (name, process) = (format!("{}.{number}", service.name), self.next_number());
-        let mut connect = Vec::new();
+    ) -> Result<(), CliError> {
+        let (process, mut connect) = (self.next_number(), Vec::new());
         for (node_number, node) in (1..).zip(self.nodes) {
-            connect.push(self.route(process, node_number, node.instances_address())?);
+            let (scheme, target) = match service.protocol {
+                Protocol::Instance => ("", node.instances_address()),
+                Protocol::Http => ("http://", (Ipv4Addr::LOCALHOST, node.port).into()),
+            };
+            connect.push(format!("{scheme}{}", self.route(process, node_number, target)?));
+        }
+        if service.protocol == Protocol::Http {
+            // A client stays with its first node, and the faults of each node should hit some client.
+            connect.rotate_left(process as usize % usize::from(self.system.n_first));
         }
         // The path of a socket must be short, so it does not have the name of the service.
         let journal = self.dir.scratch().join(format!("{process}.sock"));
         let data = std::path::absolute(self.dir.data().join(&name))?;
         let log = self.log.with_extension(format!("{name}.log"));
         File::create(&log).map_err(|error| file_failed(&log, &error))?;
-        let place =
-            Placement { connect: &connect, credential_file, port, data_dir: &data, log: &log };
+        let place = Placement {
+            connect: &connect,
+            credential_file,
+            port: service.has_port.then_some(port),
+            data_dir: &data,
+            log: &log,
+        };
         let tidings = std::env::current_exe()?;
-        let command_of = |program: &PathBuf| {
-            let mut command = service.command(place).setting("log.handlers", journal.display());
-            command.path.clone_from(program);
+        let command_of = |version: &ProjectService| {
+            let mut command = version.command(place).setting("log.handlers", journal.display());
             // A killed instance cannot delete its temporary directory.
             let scratch = self.dir.scratch().display().to_string();
             command.variables.insert(0, ("TMPDIR".to_owned(), scratch));
             command.attached(&tidings)
         };
-        let command = command_of(&service.program);
-        let new_version = new_program.as_ref().map(command_of);
-        Ok(NodeSetup { name, command, new_version, port, journal, data })
+        let (command, new_version) = (command_of(service), new_version.map(command_of));
+        let checks = service.ready_checks(place.port);
+        self.system.processes.push(NodeSetup {
+            name,
+            command,
+            new_version,
+            port,
+            checks,
+            journal,
+            data,
+        });
+        Ok(())
     }
 
     /// The address that the process `from` dials to reach the port `target` of the process `to`.

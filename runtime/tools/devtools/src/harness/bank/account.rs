@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tidings::Event;
-use tidings_types::seam::{Rng, SplitMix};
 
 /// The balance of an account before its first event.
 pub(super) const OPENING_CENTS: i64 = 10_000;
 /// Each hold has a timer, and a key can have only 16 timers.
 const HOLDS_MAX: usize = 12;
+/// The hash of an account stays below 2^53 at each step, so that JavaScript can compute it too.
+const CHAIN_FACTOR: u64 = 48_271;
+const CHAIN_MODULUS: u64 = (1 << 31) - 1;
 
 /// An event of one account. Transfers are numbered, and all events of a transfer have its number.
 #[derive(Event, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -93,7 +95,7 @@ impl Account {
         let Posting { transfer, action, .. } = posting;
         let credit =
             |account, cents| Posting { account, transfer, action: Action::Credit { cents } };
-        self.link(offset);
+        self.link(2 * offset + 1);
         match action {
             Action::Debit { to, cents } if cents <= self.cents => {
                 self.cents -= cents;
@@ -121,7 +123,7 @@ impl Account {
     /// Applies the timer of a hold, and returns the refund. A timer without a hold gets an empty refund, so that
     /// the audit learns of it.
     pub(super) fn expire(&mut self, account: u32, transfer: u64, expiry: Expiry) -> Posting {
-        self.link(!transfer);
+        self.link(2 * transfer + 2);
         let cents = self.holds.remove(&transfer).map_or(0, |hold| hold.cents);
         Posting { account, transfer, action: Action::Refund { cents, expiry } }
     }
@@ -133,6 +135,6 @@ impl Account {
 
     fn link(&mut self, event: u64) {
         self.n_events += 1;
-        self.chain = SplitMix::new(self.chain ^ event).next_u64();
+        self.chain = (self.chain * CHAIN_FACTOR + event) % CHAIN_MODULUS;
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_checker::history::HistoryEvent;
+use tidings_checker::program::ProgramSummary;
 use tidings_config::quantity::show_duration;
 use tokio::time::sleep;
 
@@ -19,7 +20,9 @@ use crate::harness::journal::Journal;
 use crate::harness::nemesis::Nemesis;
 use crate::harness::recorder::Recorder;
 use crate::harness::run::{InconclusiveReasons, RunPlan, Screen};
-use crate::harness::run::{begin, expected, last_line, recorded, tell_panics, under_load};
+use crate::harness::run::{
+    begin, expected, final_check, last_line, recorded, tell_panics, under_load,
+};
 
 pub use crate::harness::bank::restore::Restore;
 
@@ -97,6 +100,8 @@ async fn all(
     let with_port = |node| Some((format!("n{node}"), journal.address(node).port?));
     let nodes: Option<Vec<_>> = nemesis.members().into_iter().map(with_port).collect();
     auditor.close(&nodes.ok_or("a node is not ready")?).await?;
+    let check = final_check(plan.check, &nemesis, screen).await;
+    recorder.record(HistoryEvent::Program(ProgramSummary { check, ..journal.summary() }));
     nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
     books.push(Books { acknowledged: transfers.acknowledged(), ..auditor.books });
     if let Some(((restore, promised), original)) = backup.zip(books.first()) {

@@ -65,7 +65,10 @@ impl Nemesis {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(NodeFailure::NotReady(self.name(node)))
+        Err(NodeFailure::NotReady {
+            name: self.name(node),
+            reason: "it has not got its vote".to_owned(),
+        })
     }
 
     /// A node is lost with its data, and a new node replaces it.

@@ -1,12 +1,14 @@
 //! Starts, scales and deploys the instances of services.
 
+use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use tidings_client::NodeClient;
-use tidings_config::config::Config;
+use tidings_config::key::variable;
 use tidings_launcher::credentials;
-use tidings_launcher::project::ProjectService;
+use tidings_launcher::deployment::create_topics;
+use tidings_launcher::process::NodeCommand;
+use tidings_launcher::project::{ProjectService, Protocol};
 use tokio::time::Instant;
 
 use super::{Nemesis, NodeFailure};
@@ -20,18 +22,61 @@ pub struct ServiceSetup {
     pub credential_file: PathBuf,
     /// The numbers of the processes that can be its instances. The lowest numbers run.
     pub processes: Range<u32>,
+    /// The number of the process that runs its canary.
+    pub canary: Option<u32>,
+}
+
+impl ServiceSetup {
+    /// Its processes that are clients of the HTTP API: all or none.
+    pub(in crate::harness) fn clients(&self) -> impl Iterator<Item = u32> {
+        self.processes
+            .clone()
+            .chain(self.canary)
+            .filter(|_| self.service.protocol == Protocol::Http)
+    }
 }
 
 impl Nemesis {
     /// Gives each service its credential, and starts its instances. The nodes must be ready.
     pub(in crate::harness) async fn start_services(&mut self) -> Result<(), NoAnswer> {
-        let mut config = Config::default();
-        config.http.port = self.node(1).setup.port;
-        let client = NodeClient::new(&config);
+        let client = self.client();
         for ServiceSetup { service, credential_file, .. } in &self.services {
             credentials::provide(&client, service, credential_file).await?;
+            create_topics(&client, service).await?;
+            if service.protocol == Protocol::Http {
+                service
+                    .permissions
+                    .consume
+                    .keys()
+                    .for_each(|group| self.journal.add_client_service(group.to_string()));
+            }
         }
         Ok(self.restore_services().await?)
+    }
+
+    pub(super) fn is_client(&self, process: u32) -> bool {
+        self.service_of_client(process).is_some()
+    }
+
+    /// The secret of a client is known only once the nodes run.
+    pub(super) fn command_of(&mut self, process: u32) -> io::Result<NodeCommand> {
+        let command = self.node(process).setup.command.clone();
+        let Some(setup) = self.service_of_client(process) else { return Ok(command) };
+        setup.service.with_secret(command, &setup.credential_file).map_err(io::Error::other)
+    }
+
+    fn service_of_client(&self, process: u32) -> Option<&ServiceSetup> {
+        self.services.iter().find(|service| service.clients().any(|client| client == process))
+    }
+
+    /// Variables with the URLs of the nodes, and of the first instance of each service with a port.
+    pub(in crate::harness) fn address_variables(&self) -> Vec<(String, String)> {
+        let of_service = |ServiceSetup { service, processes, .. }: &ServiceSetup| {
+            let name = service.name.as_str().to_uppercase().replace('-', "_");
+            (format!("VERIFY_{name}_URL"), self.urls(&[processes.start]))
+        };
+        let services = self.services.iter().filter(|it| it.service.has_port).map(of_service);
+        services.chain([(variable("client.server"), self.urls(&self.members()))]).collect()
     }
 
     /// Starts the instances that the project file asks for. An instance that has a data directory
