@@ -119,6 +119,22 @@ const EDGES: [&str; 11] = [
 const CHECKED: &str = "runtime services cluster-config tests benches docs Cargo.toml README.md \
     ARCHITECTURE.md CHANGELOG.md CONTRIBUTING.md SECURITY.md clippy.toml rustfmt.toml deny.toml";
 
+/// The folders that builds and package managers fill.
+const GENERATED: [&str; 5] = ["target", "node_modules", "dist", "venv", "__pycache__"];
+
+/// The extensions of Python and TypeScript.
+const SCRIPTS: [&str; 3] = ["py", "ts", "mts"];
+
+/// A word that the libraries for Python and TypeScript must not have, and its replacement.
+const BANNED_IN_LIBRARIES: [(&str, &str); 6] = [
+    ("FIXME", "fix it, or file an issue"),
+    ("TODO", "write it, or leave the item out"),
+    ("breakpoint()", "a log line"),
+    ("debugger;", "a log line"),
+    ("@ts-ignore", "a correct type"),
+    ("@ts-nocheck", "a correct type"),
+];
+
 /// There is no import cycle between files or between top-level modules, and no import through the
 /// re-exports of the crate root, which would hide a cycle.
 #[test]
@@ -218,8 +234,16 @@ fn files_open_with_one_sentence() {
     };
     let sources = sources();
     let wrong: Vec<_> = sources.iter().filter(|source| !opens(source)).collect();
-    let wrong: Vec<_> = wrong.iter().map(|source| format!("{}: line 1", source.path)).collect();
-    tell(&format!("openings: {} files", sources.len()), &wrong);
+    let mut wrong: Vec<_> = wrong.iter().map(|source| format!("{}: line 1", source.path)).collect();
+    let libraries = library_files();
+    for path in &libraries {
+        let (text, mark) = (read(path), if path.ends_with(".py") { r#"""""# } else { "// " });
+        let first = text.lines().next().and_then(|line| line.strip_prefix(mark));
+        if !first.is_some_and(|line| line.trim_end_matches('"').ends_with('.')) {
+            wrong.push(format!("{path}: line 1"));
+        }
+    }
+    tell(&format!("openings: {} files", sources.len() + libraries.len()), &wrong);
 }
 
 /// `ARCHITECTURE.md` must match the code: each path that it names exists, and it names every crate.
@@ -264,6 +288,20 @@ fn crate_pages_link_to_what_exists() {
     tell(&format!("pages of crates: {n_links} links"), &wrong);
 }
 
+/// The packages of all languages are released together.
+#[test]
+fn libraries_have_the_version_of_the_crates() {
+    let version = concat!('"', env!("CARGO_PKG_VERSION"), '"');
+    for file in [
+        "python/pyproject.toml",
+        "python/src/tidings/settings.py",
+        "typescript/package.json",
+        "typescript/src/settings.ts",
+    ] {
+        assert!(read(&format!("runtime/sdk/{file}")).contains(version), "{file} lacks {version}");
+    }
+}
+
 /// The service in the README must be the program that is compiled and tested.
 #[test]
 fn readme_shows_the_welcome_service() {
@@ -287,7 +325,13 @@ fn banned_words_stay_out() {
             }
         }
     }
-    tell(&format!("banned words: {} looked for", BANNED.len()), &wrong);
+    for path in library_files() {
+        let text = read(&path);
+        for (word, instead) in BANNED_IN_LIBRARIES.iter().filter(|(it, _)| has_word(&text, it)) {
+            wrong.push(format!("{path}: {word} is banned; write {instead}"));
+        }
+    }
+    tell(&format!("banned words: {} looked for", BANNED.len() + BANNED_IN_LIBRARIES.len()), &wrong);
 }
 
 /// People paste the commands that problems, errors, hints and the dashboard print. So a destructive command is
@@ -296,6 +340,7 @@ fn banned_words_stay_out() {
 fn no_advice_destroys_data() {
     let rust = sources().into_iter().filter(|it| !it.is_test).map(|it| (it.code(), it.path));
     let scripts = checked_files(&root(), "js").into_iter().map(|file| from_root(&file));
+    let scripts = scripts.chain(library_files().into_iter().filter(|path| path.contains("/src/")));
     let mut wrong = Vec::new();
     for (code, path) in rust.chain(scripts.map(|path| (read(&path), path))) {
         if !path.starts_with("runtime/") || NO_ADVICE.contains(&path.as_str()) {
@@ -322,7 +367,8 @@ fn no_advice_destroys_data() {
 /// Old names stay out of code, tests and documents; only the changelog tells what they were.
 #[test]
 fn retired_names_stay_out() {
-    let texts = ["rs", "md", "toml", "sh"].iter().flat_map(|kind| checked_files(&root(), kind));
+    let kinds = ["rs", "md", "toml", "sh"].into_iter().chain(SCRIPTS);
+    let texts = kinds.flat_map(|kind| checked_files(&root(), kind));
     let texts = texts.filter(|path| !["CHANGELOG.md", "tidy.rs"].iter().any(|n| path.ends_with(n)));
     let mut wrong = Vec::new();
     for path in texts {
@@ -370,7 +416,8 @@ fn settings_are_documented() {
         .collect();
     let variable = |key: &String| format!("TIDINGS_{}", key.replace('.', "__").to_uppercase());
     let mut variables: BTreeSet<_> = keys.iter().map(variable).collect();
-    variables.insert("TIDINGS_CONFIG".to_owned());
+    // The test kits of the libraries read the second variable.
+    variables.extend(["TIDINGS_CONFIG", "TIDINGS_BIN"].map(str::to_owned));
     for path in checked_files(&root(), "md") {
         let text = fs::read_to_string(&path).expect("a file that was listed can be read");
         let is_name = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
@@ -446,7 +493,8 @@ fn stray_files_are_not_checked() {
         "runtime/storage/log/src/lib.rs",
     ];
     let stray = "notes.md try.rs scratch/Cargo.toml scratch/src/main.rs .github/issue.md \
-        findings/a.sh runtime/storage/log/src/._lib.rs runtime/storage/log/target/out.rs";
+        findings/a.sh runtime/storage/log/src/._lib.rs runtime/storage/log/target/out.rs \
+        runtime/sdk/typescript/node_modules/zod/README.md runtime/sdk/python/venv/a.toml";
     for path in own.into_iter().chain(stray.split_whitespace()).map(|name| top.join(name)) {
         fs::create_dir_all(path.parent().expect("a file is in a folder")).expect("it is ours");
         fs::write(path, "").expect("the folder is ours");
@@ -511,6 +559,12 @@ fn crate_folders() -> Vec<String> {
     folders.filter(|folder| !folder.is_empty()).collect()
 }
 
+/// The sources and tests of the libraries for Python and TypeScript.
+fn library_files() -> Vec<String> {
+    let files = SCRIPTS.iter().flat_map(|kind| checked_files(&root(), kind));
+    files.map(|file| from_root(&file)).filter(|path| path.starts_with("runtime/sdk/")).collect()
+}
+
 fn sources() -> Vec<Source> {
     let folders = crate_folders();
     let describe = |file: PathBuf| {
@@ -569,7 +623,7 @@ fn checked_files(top: &Path, extension: &str) -> Vec<PathBuf> {
 /// The file at this path, or all files below it, without hidden files and the output of builds.
 fn files_at(path: PathBuf) -> Vec<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    if name == "target" || name.starts_with('.') || !path.exists() {
+    if GENERATED.contains(&name.as_ref()) || name.starts_with('.') || !path.exists() {
         return Vec::new();
     }
     if !path.is_dir() {
