@@ -31,6 +31,28 @@ loom() {
         cargo test --locked --quiet --release --package tidings-types --lib sync -- --nocapture
 }
 
+# Checks the types and the format of the Python library, and of the programs that use it.
+lint_python() (
+    cd runtime/sdk/python || return
+    programs=(../../../{services/welcome-python,tests/accept/languages})
+    ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
+        mypy --strict src tests "${programs[@]}"
+)
+
+# The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
+lint_typescript() {
+    npm run --silent --workspace tidings check &&
+        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/welcome-typescript/*.mts tests/accept/languages/*.mts
+}
+
+# Runs the libraries' own tests with the binary of a profile: debug or release.
+test_libraries() {
+    local binary
+    binary=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1/tidings")
+    TIDINGS_BIN=$binary check pytest --quiet runtime/sdk/python
+    TIDINGS_BIN=$binary check npm test --silent --workspace tidings
+}
+
 # Packages the crates that are published.
 package() {
     mapfile -t packages < <(git grep -l '^publish = true' -- '*/Cargo.toml' | xargs grep -hm1 '^name = ' | cut -d'"' -f2)
