@@ -114,5 +114,6 @@ pub(crate) fn from_variables(
 fn is_ours(name: &str, is_kubernetes: bool) -> bool {
     let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else { return false };
     let is_about_service = rest.starts_with("PORT") || rest.starts_with("SERVICE_");
-    name != FILE_VARIABLE && !(is_kubernetes && is_about_service)
+    // With `TIDINGS_BIN`, the test kits for Python and TypeScript find the binary.
+    name != FILE_VARIABLE && rest != "BIN" && !(is_kubernetes && is_about_service)
 }

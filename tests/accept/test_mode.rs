@@ -109,7 +109,8 @@ fn hours_between(times: &[u64]) -> Vec<u64> {
 fn the_node_ignores_settings_and_ends_with_its_input_without_a_trace() {
     let folder = Folder::new();
     let token = ("TIDINGS_HTTP__TOKEN", "the-token-of-the-production-cluster");
-    let mut node = TestNode::start_with(&[("TMPDIR", folder.path().to_str().unwrap()), token]);
+    let temporary = ("TMPDIR", folder.path().to_str().unwrap());
+    let mut node = TestNode::start_with(&[temporary, token, ("TIDINGS_BIN", "tidings")]);
     assert_eq!(node.publish("a")["offset"], 0);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     drop(node.child.stdin.take());
