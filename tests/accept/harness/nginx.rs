@@ -1,6 +1,9 @@
 //! Debian's nginx as a proxy in front of nodes. It runs as one process, and keeps its files in the test's folder.
 
+use crate::harness::programs::find_tool;
 use crate::harness::{Folder, Process, secs, tool};
+
+const INSTALL: &str = ".ci/install-tools";
 
 /// Starts a proxy for HTTP with these `upstream` and `server` blocks.
 pub(crate) fn http_proxy(folder: &Folder, blocks: &str) -> Process {
@@ -11,13 +14,14 @@ pub(crate) fn http_proxy(folder: &Folder, blocks: &str) -> Process {
 
 /// Starts a proxy for TCP with these `upstream` and `server` blocks.
 pub(crate) fn tcp_proxy(folder: &Folder, blocks: &str) -> Process {
-    const MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
-    start(folder, &format!("load_module {MODULE}; stream {{ {blocks} }}"))
+    let binary = find_tool("nginx".as_ref(), INSTALL).canonicalize().unwrap();
+    let module = binary.with_file_name("../lib/nginx/modules/ngx_stream_module.so");
+    start(folder, &format!("load_module {module:?}; stream {{ {blocks} }}"))
 }
 
 fn start(folder: &Folder, config: &str) -> Process {
     let config = format!("{config} daemon off; master_process off; pid nginx.pid; events {{}}");
-    let mut nginx = tool("/usr/sbin/nginx", "apt-get install nginx libnginx-mod-stream");
+    let mut nginx = tool("nginx", INSTALL);
     nginx.args(["-e", "stderr", "-p"]).arg(folder.path());
     nginx.arg("-c").arg(folder.write("nginx.conf", config));
     let mut process = Process::start(nginx, folder.join("nginx.log"));

@@ -71,10 +71,14 @@ pub(crate) fn through(mut wrapper: Command, command: &Command) -> Command {
 /// A program of another project. Without it the test fails, and names the command that installs it.
 #[track_caller]
 pub(crate) fn tool(program: impl AsRef<Path>, install: &str) -> Command {
-    let (program, folders) = (program.as_ref(), var_os("PATH").unwrap_or_default());
-    let is_found = split_paths(&folders).any(|folder| folder.join(program).is_file());
-    assert!(is_found, "this test needs {}; run `{install}`", program.display());
-    Command::new(program)
+    Command::new(find_tool(program.as_ref(), install))
+}
+
+#[track_caller]
+pub(super) fn find_tool(program: &Path, install: &str) -> PathBuf {
+    let folders = var_os("PATH").unwrap_or_default();
+    let found = split_paths(&folders).map(|folder| folder.join(program)).find(|it| it.is_file());
+    found.unwrap_or_else(|| panic!("this test needs {}; run `{install}`", program.display()))
 }
 
 /// Python, which must have these packages of PyPI. They are separated by spaces.

@@ -63,7 +63,9 @@ fn run_all(deployment: &Deployment, cases: &[Case]) {
         let has_passed = catch_unwind(AssertUnwindSafe(|| case(deployment))).is_ok();
         let verdict = if has_passed { "passed" } else { "FAILED" };
         println!("{language:?}: {name} {verdict} in {:.1?}", began.elapsed());
-        failed.extend((!has_passed).then_some(name));
+        if !has_passed {
+            failed.push(name);
+        }
     }
     assert!(failed.is_empty(), "these cases have failed in {language:?}: {failed:#?}");
 }
