@@ -155,9 +155,8 @@ impl Admin {
     ) -> Result<SubscriptionInfo, FindError> {
         let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.1);
         let (group, view) = (found.id, self.cluster_view().await?);
-        let is_in_use = found.members.iter().any(|(member, _)| {
-            !view.does_without(found.name.as_str(), &member.to_string(), topic.as_str())
-        });
+        let is_in_use =
+            !view.members_with(&found, |it| it.topic.includes(topic.as_str())).is_empty();
         let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
         let mut subscriptions = self.describe(found).await?.subscriptions.into_iter();
         let info = subscriptions.find(|it| it.topic == topic.as_str());

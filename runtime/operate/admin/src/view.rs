@@ -13,6 +13,7 @@ use tidings_api::{
 use tidings_log::DiskSpace;
 use tidings_node::handle::reports::ServiceSummary;
 use tidings_replica::{MemberStatus, Role};
+use tidings_state_machine::GroupView;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
 
@@ -179,20 +180,19 @@ impl ClusterView {
         info
     }
 
-    /// Whether a member of a group is known to have no handler for a topic.
-    pub(crate) fn does_without(&self, group: &str, member: &str, topic: &str) -> bool {
-        let place = self.places(group).find(|it| it.name == member);
-        let handled = place.and_then(|it| it.service.handled.as_ref());
-        handled.is_some_and(|own| own.iter().all(|it| !it.topic.includes(topic)))
-    }
-
-    /// The running nodes and instances that have declared this very filter.
-    pub(crate) fn declarers(&self, group: &str, filter: &EventFilter) -> Vec<String> {
-        let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);
-        let declaring = running.filter(|it| {
-            it.service.handled.as_ref().is_some_and(|own| own.position(filter).is_some())
-        });
-        declaring.map(|it| it.name.to_owned()).collect()
+    /// The members of a group that have such a filter, or have not reported their filters yet.
+    pub(crate) fn members_with(
+        &self,
+        group: &GroupView,
+        is_it: impl Fn(&EventFilter) -> bool,
+    ) -> Vec<String> {
+        let may_have = |member: &String| {
+            let place = self.places(group.name.as_str()).find(|it| it.name == member);
+            place
+                .and_then(|it| it.service.handled.as_ref())
+                .is_none_or(|own| own.iter().any(&is_it))
+        };
+        group.members.iter().map(|(member, _)| member.to_string()).filter(may_have).collect()
     }
 
     /// Adds the workers of a group on all nodes and instances, and the state that follows from them.

@@ -98,7 +98,7 @@ impl Admin {
     ) -> Result<UnsettledOfType, ForgetError> {
         let view = self.cluster_view().await.map_err(FindError::from)?;
         for filter in filters.iter() {
-            let nodes = view.declarers(group.name.as_str(), filter);
+            let nodes = view.members_with(group, |it| it == filter);
             if !nodes.is_empty() {
                 let kind = printable(&filter.to_string());
                 return Err(ForgetError::StillHandled {
