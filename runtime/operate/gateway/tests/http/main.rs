@@ -7,6 +7,7 @@ mod cluster;
 mod common;
 mod ids;
 mod leases;
+mod patterns;
 mod replies;
 mod shares;
 mod times;

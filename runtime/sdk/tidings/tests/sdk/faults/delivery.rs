@@ -18,6 +18,7 @@ mod failures;
 mod instances;
 mod limits;
 mod members;
+mod patterns;
 mod restarts;
 mod scheduling;
 mod topics;
