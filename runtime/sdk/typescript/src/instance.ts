@@ -24,7 +24,7 @@ const EXIT_MS = 2_000;
 const SIGNALS = ["SIGTERM", "SIGINT"] as const;
 
 export interface InstanceOptions extends ClientOptions {
-  /** The version of this program for operators. Default: the version of its package, under `npm start`. */
+  /** The version of this program for operators. Default: `TIDINGS_PROGRAM_VERSION`, or under `npm start` its package version. */
   version?: string | undefined;
   /** How long a stop waits for running handlers. Default: `TIDINGS_NODE__DRAIN_TIMEOUT`, or 10 s. */
   drainTimeout?: Duration | undefined;
@@ -56,14 +56,19 @@ export class Instance implements AsyncDisposable {
   readonly #stopped = Promise.withResolvers<void>();
   #failure: { error: unknown } | undefined;
 
-  constructor(services: readonly AnyService[], options: InstanceOptions, isRepeating = false) {
+  constructor(
+    services: readonly AnyService[],
+    options: InstanceOptions,
+    { isRepeating = false, ownsProcess = false } = {},
+  ) {
     const groups = services.map((service) => service.group);
     const twice = groups.find((group, index) => groups.indexOf(group) !== index);
     if (twice) throw new PlanError(`two services have the group ${twice}`);
     if (groups.length === 0) throw new PlanError("there is no service to run");
 
     const settings = new Settings(options);
-    const version = options.version ?? process.env.npm_package_version;
+    const version =
+      options.version ?? (process.env.TIDINGS_PROGRAM_VERSION || process.env.npm_package_version);
     const nWorkers = services.reduce((sum, { plan }) => sum + plan.workers, 0);
     this.client = new Client(options);
     this.#drainMs = drainMs(options);
@@ -88,6 +93,7 @@ export class Instance implements AsyncDisposable {
       onReady: () => this.ready() && this.#firstReady.resolve(),
     };
     this.#members = services.map(({ plan }) => new Member(plan, shared));
+    this.#watchdog.start(ownsProcess);
     void this.#run();
   }
 
@@ -128,7 +134,6 @@ export class Instance implements AsyncDisposable {
 
   async #run(): Promise<void> {
     try {
-      this.#watchdog.start();
       const journal = await Journal.open();
       await Promise.all(this.#members.map((member) => member.run(journal)));
     } catch (error) {
@@ -192,7 +197,7 @@ export function start(...args: ServicesAnd<InstanceOptions>): Instance {
  */
 export async function run(...args: ServicesAnd<InstanceOptions>): Promise<void> {
   const [services, options] = splitArguments<InstanceOptions>(args);
-  const instance = new Instance(services, options);
+  const instance = new Instance(services, options, { ownsProcess: true });
   const stop = () => {
     setTimeout(() => process.exit(), drainMs(options) + EXIT_MS).unref();
     void instance.stop();

@@ -14,6 +14,8 @@ export const PATIENCE_MS = 3_000;
 /** A timer that is this late was held up by our own process. */
 const STALL_MS = 250;
 const BACKOFF_MS_MAX = 1_000;
+/** No route takes a larger body. */
+const BODY_BYTES_MAX = 3 << 20;
 const WARNINGS_MAX = 1_000;
 const NOT_SENT = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
@@ -96,6 +98,7 @@ export class Transport {
 
   /** Sends a request to the current node. If that node fails, later requests go to the next one. */
   async sendOnce<T>(request: Request, timeoutMs: number, cursor = this.#cursor): Promise<T> {
+    checkSize(request.body);
     const { index } = cursor;
     try {
       return (await exchange(
@@ -126,6 +129,14 @@ export class Transport {
   close(): void {
     for (const server of this.#servers) server.options.agent.destroy();
   }
+}
+
+/** A node would close the connection in the middle of the body, which looks like a failure of that node. */
+function checkSize(body = ""): void {
+  const nBytes = Buffer.byteLength(body);
+  if (nBytes <= BODY_BYTES_MAX) return;
+  const detail = `the request has ${nBytes} bytes; the events of one call may take 1 MiB`;
+  throw new RequestError({ detail, status: 413, retry: "never" });
 }
 
 function isFaultOfNode(error: unknown): boolean {
@@ -160,6 +171,8 @@ function exchange(
       const retry = NOT_SENT.includes(cause.code ?? "") ? "same" : "unknown";
       reject(new RequestError({ detail: `${server.url}: ${describe(cause)}`, retry }, { cause }));
     };
+    // If the answer comes before the whole body is sent, a write can fail when Node.js no longer listens.
+    if (!outgoing.reusedSocket) outgoing.once("socket", (socket) => socket.on("error", ignore));
     outgoing.on("error", fail).on("response", (response) => {
       const chunks: Buffer[] = [];
       response.on("error", fail);
@@ -175,6 +188,8 @@ function exchange(
     outgoing.end(request.body);
   });
 }
+
+function ignore(): void {}
 
 function parseBody(text: string): unknown {
   try {

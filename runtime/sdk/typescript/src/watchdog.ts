@@ -79,9 +79,13 @@ export class Watchdog {
     this.#board = newBoard(2 * nWorkers + 64);
   }
 
-  start(): void {
+  /** With `ownsProcess`, a handler that blocks for a minute beyond its timeout ends the process. */
+  start(ownsProcess: boolean): void {
     const { urls, ca, logger } = this.settings;
-    const workerData: ThreadData = { board: this.#board, urls, ca };
+    const isDebugged =
+      process.features.inspector && process.getBuiltinModule("node:inspector").url();
+    const mayKill = ownsProcess && !isDebugged;
+    const workerData: ThreadData = { board: this.#board, urls, ca, mayKill };
     const warn = (error: unknown) =>
       logger.warn(
         { error: String(error) },
@@ -127,6 +131,7 @@ interface ThreadData {
   board: Board;
   urls: string[];
   ca: string | undefined;
+  mayKill: boolean;
 }
 
 /**
@@ -135,18 +140,27 @@ interface ThreadData {
  */
 function threadMain(): void {
   const INTERVAL_MS = 1_000;
+  const OVERDUE_TICKS_MAX = 60;
   const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
-  const { board, urls, ca } = workerData as ThreadData;
+  const { board, urls, ca, mayKill } = workerData as ThreadData;
   const slotBytes = board.paths.length / board.pathLengths.length;
   let headers = {};
   let current = 0;
+  // Ticks are counted instead of time, because a suspended process has not hung.
+  let nOverdueTicks = 0;
   parentPort?.on("message", (latest: object) => (headers = latest));
 
   setInterval(() => {
     const now = Number(process.hrtime.bigint()) / 1e6;
-    const pulse = board.pulse[0]!;
-    if (now - pulse < INTERVAL_MS / 2 || board.deadlines.every((deadline) => deadline < now))
-      return;
+    const deadline = Math.max(...board.deadlines);
+    const isBlocked = deadline > 0 && now - board.pulse[0]! >= INTERVAL_MS / 2;
+    nOverdueTicks = isBlocked && deadline < now ? nOverdueTicks + 1 : 0;
+    if (mayKill && nOverdueTicks === OVERDUE_TICKS_MAX) {
+      const reason = "a handler has blocked the event loop for a minute beyond its timeout";
+      process.getBuiltinModule("node:fs").writeSync(2, `ending the process: ${reason}\n`);
+      process.kill(process.pid, "SIGKILL");
+    }
+    if (!isBlocked || deadline < now) return;
     const turn = current;
     const url = urls[turn % urls.length]!;
     const { request } = process.getBuiltinModule(

@@ -9,7 +9,7 @@ import {
   SimpleSpanProcessor,
 } from "@opentelemetry/sdk-trace-node";
 import { type } from "arktype";
-import { Fatal, RetryIn, Skip, event, service } from "tidings";
+import { Client, Fatal, RetryIn, Skip, event, service } from "tidings";
 import { testNode } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
@@ -155,7 +155,7 @@ test("an emit that is too large fails its attempt", async () => {
       cx.emit(Noted, "x".repeat(by)),
     ),
   );
-  await node.publishAll(Own, adds("a", 20_000_000, 1));
+  await node.publishAll(Own, adds("a", 20_000_000, 3_000_000, 1_100_000, 1));
   assert.deepEqual(await node.published(Noted), ["x"]);
   assert.match((await node.deadLetters("large"))[0]!.message, /bytes|MiB/);
 });
@@ -229,6 +229,13 @@ test("a repeated event repeats its external effects, but not its state", async (
   const repeating = await testNode(counter, { repeatEveryEvent: true });
   t.after(() => repeating.stop());
   assert.deepEqual([await repeating.ask(counter, Add, { key: "a", by: 5 }), nCalls], [5, 2]);
+});
+
+test("a refused schema does not leave its previous version in force", async () => {
+  const names = { topic: "changing", type: "c.v1", key: null };
+  const client = new Client({ server: node.url, token: "", logger: recordingLogger() });
+  await client.publish(event({ ...names, data: z.int() }), 1);
+  await client.publish(event({ ...names, data: z.string(), jsonSchema: { type: 7 } }), "a");
 });
 
 test("a missing binary and a refused plan say what is wrong", async () => {

@@ -9,7 +9,7 @@ import * as v from "valibot";
 import { z } from "zod";
 import { describe } from "../dist/errors.js";
 import { parse, stringify, toJson } from "../dist/json.js";
-import { jsonSchemaOf } from "../dist/registry.js";
+import { jsonSchemaOf } from "../dist/json-schema.js";
 import { decode, encodeInput, encodeOutput } from "../dist/schema.js";
 import { millis } from "../dist/time.js";
 import { Add, COUNT, Noted } from "./support.mts";
@@ -120,14 +120,28 @@ test("a schema that throws or is asynchronous says so", () => {
   assert.throws(() => decode(v.pipeAsync(v.string()), "x", "data"), /asynchronous/);
 });
 
-test("a JSON Schema names the key, and leaves coerced fields and patterns with flags unchecked", () => {
+test("a JSON Schema names the key, and is no stricter than its source", () => {
   const names = { topic: "t", type: "t.v1", key: "id" } as const;
-  const data = z.object({ id: z.string().regex(/^a$/i), n: z.coerce.number(), b: z.boolean() });
+  const data = z.object({
+    id: z.string().regex(/^a$/i),
+    coerced: z.coerce.number(),
+    caught: z.int().catch(0),
+    prepared: z.preprocess(Number, z.int()),
+    trimmed: z.string().trim().max(2),
+    plain: z.string().max(2),
+  });
   assert.deepEqual(jsonSchemaOf(event({ ...names, data })), {
     $schema: "https://json-schema.org/draft/2020-12/schema",
     type: "object",
-    properties: { id: { type: "string" }, n: {}, b: { type: "boolean" } },
-    required: ["id", "n", "b"],
+    properties: {
+      id: { type: "string" },
+      coerced: {},
+      caught: {},
+      prepared: {},
+      trimmed: { type: "string" },
+      plain: { type: "string", maxLength: 2 },
+    },
+    required: ["id", "trimmed", "plain"],
     "x-key": "/id",
   });
   assert.ok(jsonSchemaOf(event({ ...names, data: type({ id: "string", n: "bigint" }) })));

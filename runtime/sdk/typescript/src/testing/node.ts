@@ -63,7 +63,7 @@ export class TestNode extends Client implements AsyncDisposable {
 
   /** Starts services as a further instance, such as a new version, and waits until they are ready. */
   async start(...services: AnyService[]): Promise<Instance> {
-    const instance = new Instance(services, this.#options, this.#isRepeating);
+    const instance = new Instance(services, this.#options, { isRepeating: this.#isRepeating });
     this.#instances.push(instance);
     if (await endsWithin(START_MS, instance.whenReady())) return instance;
     throw new Error(`the services are not ready after ${START_MS} ms; their log says why`);
