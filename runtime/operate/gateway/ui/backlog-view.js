@@ -12,7 +12,10 @@ const table = (headers, rows) =>
 
 const numberCell = (n) => h('td.number', number(n));
 
-export function backlogView({ main: { backlog, lag, oldest_unsettled_ms: oldest } }) {
+export function backlogView({ main }) {
+  const { backlog, lag, oldest_unsettled_ms: oldest } = main;
+  // The notice of a pause says already why events wait.
+  if (main.paused_by) return null;
   if (!backlog || backlog.events + backlog.unread === 0 || oldest < WAITING_MS_MIN) return null;
   return h(
     'section.backlog',

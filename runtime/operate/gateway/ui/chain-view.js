@@ -10,6 +10,7 @@ import {
   isPassive,
   merge,
   passiveText,
+  resultOf,
   resultView,
 } from './results.js';
 import { colour, get, state, topicNamed } from './store.js';
@@ -96,13 +97,16 @@ function stepView(step, isCurrent) {
         ? h(
             'span.soft',
             { title: passiveText(passive) },
-            active.length ? `no work for ${passive.length} more` : passiveText(passive),
+            active.length ? `${passiveWords(passive)} by ${passive.length}` : passiveText(passive),
           )
         : null,
       groups.length ? null : h('span.soft', 'no subscribers'),
     ),
   );
 }
+
+const passiveWords = (groups) =>
+  [...new Set(groups.toSorted(byAttention).map((it) => resultOf(it).text))].join(' or ');
 
 /** The log knows only whole milliseconds. */
 const delay = (ms) => (ms < 10 ? `${ms} ms` : duration(ms));

@@ -76,7 +76,12 @@ export function clusterPage() {
                 ),
               ),
             )
-          : h('p.soft', 'No node runs a service.'),
+          : h(
+              'p.soft',
+              state.tick.instances.length
+                ? 'All services run in instances.'
+                : 'No node runs a service.',
+            ),
       ),
       h(
         'section',

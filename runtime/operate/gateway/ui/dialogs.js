@@ -4,7 +4,7 @@ import { h } from './dom.js';
 import { bytes, command, count, eventLink, number, position, quote, sum } from './format.js';
 import { JsonText, stringify } from './json.js';
 import { hasJson, PayloadDraft } from './payload.js';
-import { refresh, request, state, topicNamed, update } from './store.js';
+import { ownTopics, refresh, request, state, topicNamed, update } from './store.js';
 
 /** The open dialog as a function that describes it, and the last message. */
 export const overlay = { view: null, isSearch: false, message: '' };
@@ -429,8 +429,8 @@ export function openRetention({ name, retention }) {
 
 /** Publishes an event, by default one like the last event of the topic. */
 export async function openPublish(
-  name = state.tick.topics.toSorted((a, b) => b.published_per_second - a.published_per_second)[0]
-    ?.name ?? 'users',
+  name = ownTopics().toSorted((a, b) => b.published_per_second - a.published_per_second)[0]?.name ??
+    'users',
 ) {
   const end = topicNamed(name)?.end ?? 0;
   const page =

@@ -129,7 +129,7 @@ function toneOf(groups) {
 function resultText(groups) {
   if (!groups.length) return 'stored; no service subscribes to it';
   const describe = (alike) => {
-    const areAll = alike.length === groups.length && groups.length > 1;
+    const areAll = alike.length === groups.length && groups.length > 2;
     const who = areAll ? `all ${groups.length} groups` : list(alike.map((group) => group.group));
     const { name, text } = resultOf(alike[0]);
     return `${text} ${alike[0].state === 'settled' ? 'by' : 'in'} ${who}${name === 'unknown' ? ', outcome unknown' : ''}`;

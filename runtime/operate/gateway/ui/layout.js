@@ -203,8 +203,9 @@ function assignTracks(backward, byId, top) {
   const lines = [...backward]
     .map(endsOf)
     .map(({ from, to }) => ({ from: byId.get(from), to: byId.get(to) }));
-  // Short lines are innermost, so that they cross fewer others.
-  lines.sort((a, b) => a.from.column - a.to.column - (b.from.column - b.to.column));
+  // Short and low lines are innermost, so that they cross fewer others.
+  const length = ({ from, to }) => from.column - to.column;
+  lines.sort((a, b) => length(a) - length(b) || b.from.y - a.from.y);
   const byTopic = groupBy(lines, ({ from, to }) => (from.kind === 'topic' ? from : to));
   return [...byTopic.values()].flatMap((shared, index) => {
     const track = { id: `track ${index}`, kind: 'track', y: top + index * TRACK_GAP, height: 0 };
@@ -229,6 +230,8 @@ function spread(columns, width, margins) {
 /** Where lines leave and enter a node: one below the other, in the order of their other ends. Returns a function that gives the y at the side `from` or `to` of a link. */
 function assignPorts(links) {
   const ports = new Map();
+  // Tracks come last. The lowest track turns furthest out, so it takes the highest of their ports.
+  const level = (node) => (node.kind === 'track' ? 1e6 - node.y : middle(node));
   const assign = (side, other) => {
     for (const [node, of] of groupBy(links, (link) => link[side])) {
       // Lines of one topic share their beginning.
@@ -236,7 +239,7 @@ function assignPorts(links) {
         ...groupBy(of, (link) => (side === 'from' && node.kind !== 'service' ? node : link[other])),
       ];
       const centre = (list) =>
-        list.reduce((total, link) => total + middle(link[other]), 0) / list.length;
+        list.reduce((total, link) => total + level(link[other]), 0) / list.length;
       ends.sort((a, b) => centre(a[1]) - centre(b[1]));
       const step = Math.min(PORT_GAP, Math.max(0, node.height - 16) / Math.max(1, ends.length - 1));
       ends.forEach(([, list], index) => {

@@ -88,10 +88,9 @@ function setFlow(line) {
   const shares = isOutgoing ? 1 : Math.max(1, topic?.publishers.length ?? 1);
   line.perSecond = (topic?.published_per_second ?? 0) / shares / motion.eventsPerDot;
   // Events queue at the end of the line if their service does not handle them.
+  const lag = service?.main.subscriptions.find((it) => it.topic === line.topic)?.lag;
   line.queue =
-    isOutgoing && service?.problem && service.lag > 5
-      ? Math.min(7, Math.ceil(Math.log10(service.lag + 1) * 2))
-      : 0;
+    isOutgoing && service?.problem && lag > 5 ? Math.min(7, Math.ceil(Math.log10(lag + 1) * 2)) : 0;
   // As the browser shows it, in the light or dark theme.
   line.colour = getComputedStyle(
     motion.canvas.parentNode.querySelector(`.lines polygon.${colour(line.topic)}`),

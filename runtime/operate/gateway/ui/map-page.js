@@ -72,7 +72,7 @@ function headline(worst) {
   const readers = services().filter((service) => service.topics.length).length;
   const ignored = sum(state.tick.groups, (group) => group.ignored_per_second);
   const rule = ignored
-    ? `A service ignores an event if it has no handler for the type: ${rate(ignored)} in all.`
+    ? 'A service ignores an event if it has no handler for the type.'
     : 'Each event is stored until every subscribed service has handled it.';
   return h(
     'div.headline',
@@ -188,7 +188,7 @@ function readLatest() {
 function latestEvents() {
   readLatest();
   const readers = services().filter((service) => service.topics.length);
-  const hasColumns = map.width > 900 && readers.length < 8;
+  const hasColumns = map.width > 900 && readers.length < 5;
   const pause = (isPaused) => () => {
     latest.isPaused = isPaused;
   };
@@ -224,7 +224,7 @@ function latestEvents() {
             },
             h('td.soft.wide-only', clock(event.time)),
             h('td', h('a', { href }, h('i.dot', { class: colour(event.topic) }), event.type)),
-            h('td.fill.soft.wide-only', position(event.topic, event)),
+            h('td.soft.wide-only', position(event.topic, event)),
             hasColumns
               ? readers.map((it) =>
                   h(
@@ -276,7 +276,9 @@ function shortResult(results) {
   const shown = (active.length ? active : groups).toSorted(byAttention);
   return [...Map.groupBy(shown, (group) => resultOf(group).text)].map(([text, alike]) => {
     const who =
-      map.width > 900 && alike.length <= 4 ? list(alike.map((it) => it.service)) : alike.length;
+      map.width > 900 && alike.length <= 4
+        ? list(alike.map((it) => it.service).toSorted())
+        : alike.length;
     return h('div', resultView(alike[0], `${text} by ${who}`));
   });
 }

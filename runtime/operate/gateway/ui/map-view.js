@@ -68,6 +68,14 @@ function nodesOf({ topics, services: shown, clients }, isSmall) {
   ];
 }
 
+/** The topics as a wide map has them from left to right. */
+function inOrderOfFlow(selected) {
+  const nodes = nodesOf(selected, true);
+  layOut(nodes, NARROW);
+  const column = ({ name }) => nodes.find((node) => node.id === `t:${name}`).column;
+  return selected.topics.toSorted((a, b) => column(a) - column(b));
+}
+
 /** Computes the places again if anything that they depend on has changed. */
 function plan() {
   const selected = selection();
@@ -76,7 +84,7 @@ function plan() {
   map.key = key;
   if (map.width < NARROW) {
     map.isSmall = selected.services.length > 4;
-    const topics = selected.topics.map((topic) => ({
+    const topics = inOrderOfFlow(selected).map((topic) => ({
       topic: {
         id: `t:${topic.name}`,
         kind: 'topic',

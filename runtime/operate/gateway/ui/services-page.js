@@ -193,7 +193,7 @@ function notices({ name, problem: worst, tone, main }) {
   const problems = state.tick.problems.filter(
     (it) => it.service === name && it.kind !== 'retrying',
   );
-  const remark = main.reason === worst?.error ? null : main.reason;
+  const remark = main.reason === worst?.error || worst?.kind === 'paused' ? null : main.reason;
   return problems.map((problem) =>
     problem === worst ? problemView(problem, tone, remark) : problemView(problem),
   );

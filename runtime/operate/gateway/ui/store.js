@@ -217,7 +217,7 @@ function describe(name, groups) {
     bridge,
     isEverywhere: groups.some((group) => group.node),
     topics: [...new Set(groups.flatMap((group) => group.subscriptions.map((it) => it.topic)))],
-    patterns: [...new Set(groups.flatMap((group) => group.patterns ?? []))],
+    patterns: [...new Set(groups.flatMap((group) => group.patterns))],
     publishes: topics.filter((topic) => topic.publishers.includes(name)).map((topic) => topic.name),
     lag: total((it) => it.lag),
     retrying: total((it) => it.retrying),

@@ -36,6 +36,8 @@ fn event_lines(
             groups.push((&cause.group, format!("{}: not subscribed now", printable(&cause.group))));
         }
     }
+    // A group without consequences stays next to its event, however long the rest of the chain is.
+    groups.sort_by_key(|(name, _)| emitted().any(|(cause, _)| cause.group == **name));
     let branches = groups.into_iter().map(|(name, line)| {
         let of_group = emitted().filter(|(cause, _)| cause.group == *name);
         let events = of_group.map(|(_, event)| event_lines(chain, event, marked));
@@ -169,10 +171,10 @@ mod tests {
         let info = serde_json::from_value(json!({"events": events, "gaps": ["a reason"]})).unwrap();
         let expected = [
             "users @0  a.v1  noon  id e",
+            "├─ crm: dead: no\\nluck",
             "├─ mailer: handled by i7 in 1.5ms at attempt 2",
             "│  └─ mail @0  a.v1  +10ms  id e  ◀",
             "│     └─ counts: pending",
-            "├─ crm: dead: no\\nluck",
             "└─ old: not subscribed now",
             "   └─ audit @0  a.v1  +10ms  id e",
             "incomplete: a reason",
