@@ -1,5 +1,6 @@
 //! Uses the dashboard of real nodes in a real browser, as people would.
 
+mod proxy;
 mod truth;
 
 use serde_json::{Value, json};
@@ -88,9 +89,9 @@ fn an_event_can_be_followed(browser: &mut Browser, demo: &Node) {
     browser.open(&demo.page("/topics/users"), WIDE);
     browser.click("td a", "user.signed_up.v1");
     browser.wait_for_text("handled by all 3 groups");
-    browser.wait_for("document.querySelectorAll('.row').length === 5");
+    browser.wait_for("document.querySelectorAll('.step .result').length === 4");
     browser.wait_for_text("notifications");
-    browser.click(".row a", "mail.sent.v1");
+    browser.click(".step a", "mail.sent.v1");
     browser.wait_for_text("while it handled");
     browser.wait_for_text("analytics");
     browser.click(".cause a", "user.signed_up.v1");
@@ -172,6 +173,7 @@ fn failure_is_named_and_clears(browser: &mut Browser, demo: &Node) {
     pictures_of_pages(browser, demo, "failing");
     let status = demo.printed("status");
     assert!(status.contains("notifications is failing"), "the command says the same: {status}");
+    demo.wait_for_text("group ls", "notifications failing");
     browser.open(&demo.page("/"), WIDE);
     browser.wait_for_text("notifications is failing.");
     browser.click("button", "Retry all now");
@@ -221,7 +223,7 @@ fn pages_fit_a_phone(browser: &mut Browser, demo: &Node) {
 const REFUSE_ONCE: &str = "{
     const send = window.fetch;
     window.fetch = (path, options) => {
-        if (path !== '/v1/nodes/remove') return send(path, options);
+        if (!path.endsWith('/v1/nodes/remove')) return send(path, options);
         window.fetch = send;
         const problem = { detail: 'n4 has not received the whole log yet', retry: 'same' };
         return Promise.resolve(new Response(JSON.stringify(problem), { status: 503 }));

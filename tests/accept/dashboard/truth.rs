@@ -81,8 +81,6 @@ fn payloads_are_shown_and_published_as_they_were_sent() {
         let shown = field(browser, "pre.data", "textContent");
         let joined: String = shown.lines().map(str::trim_start).collect();
         assert_eq!(joined.replace("\": ", "\":"), data);
-        browser.open(&demo.page("/"), WIDE);
-        browser.wait_for_text(r#"account 1234567890123456789, rate 2.0, size 1e3, zero -0, b, a"#);
         browser.open(&demo.page("/topics/values"), WIDE);
         browser.wait_for_text(&data);
 

@@ -116,3 +116,14 @@ async fn ignored_events_do_not_hide_a_failing_handler() {
     let group = billing(&node).await;
     assert_eq!((group.consecutive_failures, group.handled_per_second), (3, 0.0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn skipped_events_have_their_own_rate() {
+    let node = TestNode::start(|| Billing).await;
+    node.publish(Booked::Free).await;
+    node.wait_until_settled("billing").await;
+    tokio::time::sleep(2.secs()).await;
+    let group = billing(&node).await;
+    assert_eq!((group.handled_per_second, group.handler_ms), (0.0, None));
+    assert!(0.0 < group.skipped_per_second, "{group:?}");
+}
