@@ -200,7 +200,8 @@ class Cx(Generic[State]):
 
     def _reply_to(self, event: object, reply: object) -> None:
         """`None` is a reply only if the type of the request allows it."""
-        ack, adapter = self._open_ack(), reply_adapter(type(event))
+        model: type = type(event)
+        ack, adapter = self._open_ack(), reply_adapter(model)
         try:
             if adapter:
                 ack.reply = msgspec.Raw(

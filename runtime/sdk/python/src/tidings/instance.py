@@ -40,7 +40,8 @@ class InstanceSettings(Settings, total=False):
     """The keyword arguments of an instance, which include the `Settings` of a client.
 
     Attributes:
-        version: The version of your program, which operators see.
+        version: The version of your program, which operators see. The default is
+            `TIDINGS_PROGRAM_VERSION`.
         drain_timeout: How long a stop waits for running handlers. The default is 10 s.
     """
 
@@ -79,7 +80,7 @@ class Instance:
         if not services or len(set(self._groups)) < len(services):
             raise PlanError(f"an instance needs services with different groups, not {self._groups}")
         self._services = services
-        self._version = version
+        self._version = version or os.getenv("TIDINGS_PROGRAM_VERSION", "")
         self._drain_timeout = seconds(drain_timeout)
         self._settings = settings
         self._consumers: list[Consumer] = []

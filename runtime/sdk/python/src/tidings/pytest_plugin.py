@@ -12,7 +12,7 @@ try:
     from pytest_asyncio import fixture
 except ImportError:
     # The plugin of AnyIO runs plain asynchronous fixtures.
-    from pytest import fixture  # type: ignore[assignment]
+    from pytest import fixture  # type: ignore[no-redef]
 
 
 @fixture
