@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Command;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -13,35 +12,29 @@ use crate::harness::*;
 
 const N_KEYS: u64 = 20;
 
-/// An example service: its interpreter, its file and its group.
-type Example = (fn() -> Command, &'static str, &'static str);
+/// An example service: its file and its group.
+type Example = (&'static str, &'static str);
 
-const PYTHON: Example = (|| python(""), "services/welcome-python/welcome.py", "welcome-py");
-const TYPESCRIPT: Example = (typescript, "services/welcome-typescript/welcome.mts", "welcome-ts");
-
-fn typescript() -> Command {
-    const INSTALL: &str = "micromamba install --channel conda-forge nodejs=24";
-    let feature = tool("node", INSTALL).args(["-p", "process.features.typescript"]).text();
-    assert_eq!(feature.trim(), "strip", "this test needs Node.js 22.18 or newer; run `{INSTALL}`");
-    tool("node", INSTALL)
-}
+const PYTHON: Example = ("services/welcome-python/welcome.py", "welcome-py");
+const TYPESCRIPT: Example = ("services/welcome-typescript/welcome.mts", "welcome-ts");
 
 /// The number of a sign-up is in its address.
 fn sign_up(n: u64) -> Value {
-    json!({"type": "user.signed_up.v1", "key": (n % N_KEYS).to_string(), "data": {"email": n.to_string()}})
+    let key = (n % N_KEYS).to_string();
+    json!({"type": "user.signed_up.v1", "key": key, "data": {"user_id": key, "email": n.to_string()}})
 }
 
 fn welcomed(log: &Path) -> Vec<u64> {
     text_of(log).lines().filter_map(|line| line.strip_prefix("welcome ")?.parse().ok()).collect()
 }
 
-/// Checks that each key has seen all its events in order. Only the latest event of a key may be repeated.
+/// Checks that each key has seen all its events in order. After a kill, a key goes back to the start of its run.
 #[track_caller]
 fn assert_complete_and_in_order(name: &str, handled: &[u64], n_events: u64) {
     let (mut latest, mut n_out_of_order) = (BTreeMap::new(), 0);
     for &n in handled {
         let before = latest.insert(n % N_KEYS, n);
-        let is_next = before.map_or(n < N_KEYS, |before| n == before || n == before + N_KEYS);
+        let is_next = before.map_or(n < N_KEYS, |before| n <= before + N_KEYS);
         n_out_of_order += u64::from(!is_next);
     }
     let n_missing = (0..n_events).filter(|n| !handled.contains(n)).count();
@@ -56,15 +49,16 @@ fn assert_complete_and_in_order(name: &str, handled: &[u64], n_events: u64) {
 fn survives_kills(
     nodes: &impl Cli,
     urls: &str,
-    (interpreter, file, group): Example,
+    (file, group): Example,
     (n_kills, n_per_kill): (u64, u64),
 ) {
     let folder = Folder::new();
     let log = folder.join("consumer.log");
     let created = nodes.run(&format!("credential create {group} --consume {group}=users"));
     let start = || {
-        let mut command = interpreter();
-        command.arg(in_repository(file)).env("TIDINGS_CLIENT__SERVER", urls);
+        let mut command = script(file);
+        // Without a buffer, a kill could separate a line from its end.
+        command.env_remove("PYTHONUNBUFFERED").env("TIDINGS_CLIENT__SERVER", urls);
         command.env("TIDINGS_CLIENT__TOKEN", created["secret"].as_str().unwrap());
         Process::start(command, log.clone())
     };

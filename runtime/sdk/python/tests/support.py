@@ -1,0 +1,39 @@
+"""The events that the tests share, and their ways to wait."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import aiohttp
+
+import tidings
+from tidings.testing import TestNode
+
+
+class Job(tidings.Event, topic="jobs", type="job.v1", key="key"):
+    key: str = "a"
+    action: str = ""
+
+
+class Done(tidings.Event, topic="results", type="done.v1", key=None):
+    text: str = ""
+
+
+class Add(tidings.Request[int], topic="jobs", type="add.v1", key="key"):
+    key: str = "a"
+    by: int = 1
+
+
+ONCE = tidings.Retry(attempts=1)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+async def operate(node: TestNode, method: str, path: str, body: object = None) -> Any:
+    async with aiohttp.request(method, node.url + path, json=body) as response:
+        assert response.ok, await response.text()
+        return await response.json()

@@ -1,0 +1,80 @@
+"""Clients and services behind nodes and proxies that fail."""
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import aiohttp
+import pytest
+from aiohttp import test_utils, web
+from support import Add, Job
+
+import tidings
+from tidings.testing import StartNode, TestNode
+
+DOWN = "http://127.0.0.1:1"
+
+
+@pytest.fixture
+async def node(tidings_node: StartNode) -> TestNode:
+    return await tidings_node()
+
+
+@pytest.fixture
+async def bad_urls(node: TestNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[str]]:
+    """A closed port, a server that hangs, and a proxy that loses each answer of the node."""
+    monkeypatch.setattr("random.choice", lambda urls: urls[0])
+    monkeypatch.setattr("tidings._transport.PATIENCE", 0.3)
+    monkeypatch.setattr("tidings._consumer._WAIT_MS", 200)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path.startswith("/hangs/"):
+            await asyncio.Event().wait()
+        url, body = node.url + request.path_qs.removeprefix("/loses"), await request.read()
+        async with aiohttp.request(request.method, url, data=body, headers=request.headers):
+            return web.Response(status=502, text="<h1>Bad Gateway</h1>")
+
+    async with test_utils.RawTestServer(answer) as proxy:
+        yield [DOWN, str(proxy.make_url("/hangs")), str(proxy.make_url("/loses/"))]
+
+
+async def test_requests_reach_the_healthy_node_and_count_once(
+    node: TestNode, bad_urls: list[str]
+) -> None:
+    service, urls = tidings.Service("counter", state=int), [*bad_urls, node.url]
+
+    @service.on
+    async def add(add: Add, cx: tidings.Cx[int]) -> int:
+        cx.state += add.by
+        return cx.state
+
+    async with (
+        tidings.Instance(service, server=urls) as instance,
+        tidings.AsyncClient(server=urls) as client,
+    ):
+        await instance.wait_until_ready()
+        published = await client.publish(tidings.RawEvent("jobs", "add.v1", {"key": "a"}, "a"))
+        assert published.is_duplicate
+        assert await client.ask(service, Add()) == 2
+
+
+async def test_an_error_says_whether_the_event_may_be_stored(bad_urls: list[str]) -> None:
+    for url in bad_urls:
+        async with tidings.AsyncClient(server=url, timeout=0.2) as client:
+            with pytest.raises(tidings.Unavailable, match=url.rstrip("/")) as raised:
+                await client.publish(tidings.RawEvent("jobs", "job.v1", {}))
+            assert raised.value.is_outcome_unknown == (url != DOWN)
+
+
+async def test_a_refused_service_says_why_it_is_not_ready(node: TestNode) -> None:
+    service = tidings.Service("worker")
+
+    @service.on
+    async def work(job: Job) -> None:
+        pass
+
+    async with tidings.Instance(service, token="tidings:worker:wrong") as instance:
+        with pytest.raises(tidings.Refused) as refused:
+            await service.publish(Job())
+        assert refused.value.status == 401
+        with pytest.raises(TimeoutError, match=r"worker is not ready: .*T0212"):
+            await instance.wait_until_ready(0.2)

@@ -1,0 +1,167 @@
+"""Services that start, hang, lose their leases and stop."""
+
+import asyncio
+import json
+import threading
+import time
+from collections.abc import AsyncIterator
+from urllib.request import urlopen
+
+import pytest
+from support import ONCE, Add, Done, Job, operate, until
+
+import tidings
+from tidings import Cx, Instance, Service
+from tidings.testing import StartNode
+
+
+async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: StartNode) -> None:
+    service, cancelled = Service("slow", timeout=0.2, retry=ONCE), set()
+    may_return = threading.Event()
+
+    @service.on
+    async def hang(job: Job, cx: Cx) -> None:
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.add("task")
+            cx.emit(Done())
+
+    @service.on
+    def block(add: Add, cx: Cx) -> None:
+        may_return.wait(60)
+        if cx.is_cancelled:
+            cancelled.add("thread")
+
+    node = await tidings_node(service)
+    await node.publish_all([Job(), Add(key="b")])
+    await node.wait_until_settled()
+    errors = [dead.error for dead in await node.dead_letters(service)]
+    assert errors == ["the handler has exceeded its timeout of 0.2 s"] * 2
+    assert await node.published(Done) == []
+    may_return.set()
+    await until(lambda: cancelled == {"task", "thread"})
+
+
+async def test_a_blocked_loop_keeps_its_event_until_the_timeout(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The handler blocks for longer than a lease lasts, until the node has given its event up."""
+    monkeypatch.setattr("tidings._consumer._LEASE_MS", 2500)
+    monkeypatch.setattr("tidings._run._EXPIRY_MARGIN", 0)
+    service, dead_letters = Service("blocked", timeout=2, retry=ONCE), list[dict[str, str]]()
+    returned = asyncio.Event()
+
+    @service.on
+    async def block(job: Job) -> None:
+        deadline = time.monotonic() + 30
+        while not dead_letters and time.monotonic() < deadline:
+            time.sleep(0.1)
+            with urlopen(f"{node.url}/v1/dead") as response:
+                dead_letters.extend(json.load(response)["dead_letters"])
+        returned.set()
+
+    node = await tidings_node(service)
+    await node.publish(Job())
+    await until(returned.is_set)
+    assert "timeout of 2 s; the event loop is blocked" in dead_letters[0]["message"]
+
+
+async def test_a_slow_event_holds_up_no_other_and_ends_with_its_lease(
+    tidings_node: StartNode,
+) -> None:
+    service, handled, cancelled = Service("worker"), set(), asyncio.Event()
+
+    @service.on
+    async def work(add: Add) -> None:
+        if add.by == 300 and not cancelled.is_set():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                cancelled.set()
+        handled.add(add.by)
+
+    node = await tidings_node(service)
+    await node.publish_all(Add(key=str(n), by=n) for n in range(600))
+    await until(lambda: len(handled) == 599)
+    assert not cancelled.is_set()
+    await operate(node, "POST", "/v1/services/worker/restart", {})
+    await asyncio.wait_for(cancelled.wait(), 20)
+    await until(lambda: len(handled) == 600)
+
+
+async def test_a_stop_finishes_handlers_before_it_closes_resources(tidings_node: StartNode) -> None:
+    service, steps = Service("worker"), list[str]()
+
+    @service.resource
+    async def database() -> AsyncIterator[list[str]]:
+        steps.append("open")
+        if len(steps) == 1:
+            raise ConnectionRefusedError
+        yield steps
+        steps.append("close")
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        database.value.append("start")
+        await until(lambda: not service.ready())
+        database.value.append("end")
+        cx.emit(Done())
+
+    node = await tidings_node()
+    async with Instance(service) as instance:
+        await instance.wait_until_ready()
+        first, _ = await node.publish_all([Job(), Job()])
+        await until(lambda: "start" in steps)
+    assert steps == ["open", "open", "start", "end", "close"]
+
+    successor, attempts = Service("worker"), []
+
+    @successor.on
+    async def go_on(job: Job, cx: Cx) -> None:
+        attempts.append((cx.offset, cx.attempt))
+
+    await node.start_services(successor)
+    await node.wait_until_settled()
+    assert attempts == [(first.offset + 1, 1)]
+    assert await node.published(Done) == [Done()]
+
+
+async def test_a_broadcast_service_is_ready_once_it_has_caught_up(tidings_node: StartNode) -> None:
+    node = await tidings_node()
+    await node.publish_all([Job()] * 10)
+
+    async def size_of_new_cache() -> int:
+        service, cache = Service("cache", broadcast=True), []
+
+        @service.on
+        async def remember(job: Job) -> None:
+            await asyncio.sleep(0.01)
+            cache.append(job)
+
+        await node.start_services(service)
+        return len(cache)
+
+    assert [await size_of_new_cache(), await size_of_new_cache()] == [10, 10]
+
+
+async def test_a_refused_plan_and_a_crashing_task_end_the_program(tidings_node: StartNode) -> None:
+    greedy, crashing = Service("greedy", workers=5000), Service("crashing", escalate_after=0.05)
+    starts = []
+
+    @greedy.on
+    @crashing.on
+    async def work(job: Job) -> None:
+        pass
+
+    @crashing.task
+    async def poll() -> None:
+        starts.append("poll")
+        raise PermissionError
+
+    await tidings_node()
+    with pytest.raises(tidings.PlanError, match="workers is 5000"):
+        await asyncio.wait_for(tidings.serve(greedy), 30)
+    with pytest.raises(tidings.ServiceError, match="task poll of crashing"):
+        await asyncio.wait_for(tidings.serve(crashing), 30)
+    assert len(starts) == 2
