@@ -103,8 +103,9 @@ impl Started {
             return descends_from(instance.pid, self.pid);
         }
         let opened = instance.started_at.as_ref().and_then(|text| text.parse::<Timestamp>().ok());
-        opened.is_some_and(|opened| self.at <= SystemTime::from(opened))
-            || self.has_run_for(UNNAMED_RUNNING_MIN)
+        opened.is_some_and(|opened| {
+            self.at <= SystemTime::UNIX_EPOCH + opened.as_duration().unsigned_abs()
+        }) || self.has_run_for(UNNAMED_RUNNING_MIN)
     }
 }
 
