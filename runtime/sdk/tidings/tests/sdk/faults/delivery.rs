@@ -71,6 +71,8 @@ event!(JobV2, "jobs", "job.due.v2");
 event!(NewType, "jobs", "job.checked.v1");
 event!(NewTopic, "audits", "audit.due.v1");
 event!(Misplaced, "audits", "job.due.v1");
+event!(Eu, "jobs.eu", "job.due.v1");
+event!(Us, "jobs.us", "job.other.v1");
 event!(Internal, "tidings.timers.jobs", "job.due.v1");
 
 impl<P: Version> Jobs<P> {

@@ -5,9 +5,6 @@ use tidings_types::name::{GroupName, TopicName};
 
 use super::*;
 
-event!(Eu, "jobs.eu", "job.due.v1");
-event!(Us, "jobs.us", "job.other.v1");
-
 impl<P: Version> Jobs<P> {
     async fn any(&mut self, event: AnyEvent, _: &mut Cx) -> Handled {
         self.0.run(vec![event.json::<Job>()?.task]).await
@@ -81,6 +78,64 @@ async fn a_narrowed_credential_goes_on_with_its_other_topics_and_loses_no_positi
     cluster.set_permissions(&credential, &["jobs=*"], &[]).await;
     cluster.wait_until_settled(GROUP).await;
     assert_eq!((calls.n_done("key"), calls.n_done("secret"), calls.of("early").len()), (80, 1, 5));
+}
+
+/// Counts the events of each key, and answers with the count.
+struct Counter;
+
+impl Service for Counter {
+    const GROUP: &'static str = GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on_any("*", Self::count)
+    }
+}
+
+impl Stateful for Counter {
+    type State = u32;
+}
+
+impl Request for Eu {
+    type Reply = u32;
+}
+
+impl Counter {
+    async fn count(&mut self, count: &mut u32, event: AnyEvent, cx: &mut Cx) -> Handled {
+        if let sleep_ms @ 1.. = event.json::<Job>()?.task.sleep_ms {
+            sleep(sleep_ms.millis()).await;
+        }
+        *count += 1;
+        cx.reply(*count);
+        Ok(())
+    }
+}
+
+/// Runs of one key mix both topics, and are at every stage when the permission changes.
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_comes_and_goes_changes_each_state_once() {
+    let (cluster, _) = empty_cluster().await;
+    let credential = cluster.create_credential("jobs", &["jobs=*"], &[]).await;
+    let service = TestNode::builder().service(|| Counter);
+    let _instance = cluster.start_instance(&credential, service).await.unwrap();
+    cluster.wait_until_settled(GROUP).await;
+    assert_eq!(cluster.ask(GROUP, Eu::from(task("creates the topic"))).await, 1);
+    for round in 0..24 {
+        let tasks = || keys("key", 4, round % 3, Ending::Done);
+        let allowed = [if round % 2 == 0 { "jobs=jobs.eu" } else { "jobs=*" }];
+        tokio::join!(
+            publish::<Us>(cluster.node(1), tasks()),
+            publish::<Eu>(cluster.node(1), tasks())
+        );
+        for _ in 0..round {
+            tokio::task::yield_now().await;
+        }
+        cluster.set_permissions(&credential, &allowed, &[]).await;
+        sleep((round % 5).millis()).await;
+    }
+    cluster.wait_until_settled(GROUP).await;
+    for Task { key, .. } in keys("key", 4, 0, Ending::Done) {
+        assert_eq!(cluster.state::<Counter>(key).await, Some(48));
+    }
 }
 
 /// Withdraws the version `P`, which alone handles `E`. Returns the command that the status offers.
