@@ -71,10 +71,12 @@ async def test_a_slow_event_holds_up_no_other_and_ends_with_its_lease(
     tidings_node: StartNode,
 ) -> None:
     service, handled, cancelled = Service("worker"), set(), asyncio.Event()
+    hanging = {300}
 
     @service.on
     async def work(add: Add) -> None:
-        if add.by == 300 and not cancelled.is_set():
+        if add.by in hanging:
+            hanging.clear()
             try:
                 await asyncio.Event().wait()
             finally:

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 import random
 from contextlib import AsyncExitStack
 from functools import partial
@@ -93,7 +94,11 @@ class Consumer:
                 name = f"the resource {resource.name} of {plan.group}"
                 self.obstacle = f"{name} is not open"
                 await supervise(
-                    name, partial(resource._open, stack), "transient", plan.escalate_after
+                    name,
+                    partial(resource._open, stack),
+                    "transient",
+                    plan.escalate_after,
+                    stable_after=math.inf,
                 )
             self.obstacle = "no node has answered"
             for function, restart in plan.tasks:
@@ -130,9 +135,9 @@ class Consumer:
                 if error.code and error.status in (400, 422) and self._instance is None:
                     raise PlanError(f"the plan of {self.plan.group} is refused: {error}") from None
                 self._note(error)
-                # The reason may be local to one node, such as its version.
-                nodes = self.process.transport.nodes
-                if not error.code or error.status not in (401, 403):
+                if not error.code or error.status == 409:
+                    # This URL leads to no node, or to a node whose Rust service has the group.
+                    nodes = self.process.transport.nodes
                     nodes.leave(nodes.current)
                 await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))
 

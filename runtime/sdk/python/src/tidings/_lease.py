@@ -85,6 +85,8 @@ class Lease:
                 async with self.process.report_slots:
                     await self._report(self.process.transport)
         self.cancel_handlers()
+        # The runs refer to the lease, and its payloads should not wait for the garbage collector.
+        self._runs = []
 
     async def _register_schemas(self) -> None:
         # The next lease that emits the type tries again.

@@ -65,7 +65,7 @@ class Transport:
                 raise _refusal(status, answer)
             log.debug("%s %s has failed: %s", method, url, answer.detail)
             reason = f"{node}: {answer.detail}"
-            is_outcome_unknown |= answer.retry == "unknown"
+            is_outcome_unknown |= answer.retry == "unknown" or status == 500
             n_failures += 1
             if status != 429:
                 self.nodes.leave(node)

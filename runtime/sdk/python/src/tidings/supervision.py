@@ -48,7 +48,11 @@ class Resource(Generic[Value]):
 
 
 async def supervise(
-    name: str, start: Callable[[], Awaitable[object]], restart: Restart, escalate_after: float
+    name: str,
+    start: Callable[[], Awaitable[object]],
+    restart: Restart,
+    escalate_after: float,
+    stable_after: float = _STABLE_AFTER,
 ) -> None:
     """Runs `start` as often as `restart` says. Raises `ServiceError` to escalate."""
     back_off, first_crash = _BACK_OFF_FIRST, None
@@ -60,8 +64,7 @@ async def supervise(
             first_crash = None
         else:
             log.error("%s has crashed: %s", name, describe(crash), exc_info=crash)
-            has_recovered = restart == "permanent" and now - began > _STABLE_AFTER
-            if first_crash is None or has_recovered:
+            if first_crash is None or now - began > stable_after:
                 back_off, first_crash = _BACK_OFF_FIRST, now
             if now - first_crash >= escalate_after:
                 raise ServiceError(f"{name} keeps crashing") from crash
