@@ -1,0 +1,325 @@
+"""Compares the libraries with Restate (a counter for each key) and JetStream (a Python consumer).
+
+benches/README.md has the set-up and the method. The exit code is 1 if a target is missed.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import shutil
+import socket
+import statistics
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from time import perf_counter
+
+import nats
+import tidings
+from load import Request, call, load
+from processes import Process, Processes, cpu_us, leave_network, memory_mib, ports, wait_until
+
+HERE = Path(__file__).resolve().parent
+N_KEYS = 1_000
+N_WARM_UP = 2_048
+FETCH_SIZES = (32, 256)
+
+# The least ratio of tidings to its peer.
+TARGETS = {
+    "4 keys: events/s": 1,
+    "1,000 keys: events/s": 1.5,
+    "send, 64 callers: events/s": 8,
+    "ask, 64 callers: events/s": 4,
+}
+
+Options = argparse.Namespace
+Figures = dict[str, float]
+
+
+class Stopwatch:
+    """Measures a rate, and the CPU time of a server and a handler."""
+
+    def __init__(self, server_pid: int, handler_pid: int) -> None:
+        self.pids = {"server": server_pid, "handler": handler_pid}
+        self.restart()
+
+    def restart(self) -> None:
+        self.cpu_before = {role: cpu_us(pid) for role, pid in self.pids.items()}
+        self.began = perf_counter()
+
+    def figures(self, n_events: int) -> Figures:
+        figures = {"events/s": n_events / (perf_counter() - self.began)}
+        for role, pid in self.pids.items():
+            figures[f"{role} CPU, µs/event"] = (cpu_us(pid) - self.cpu_before[role]) / n_events
+        return figures
+
+
+def named(name: str, figures: Figures) -> Figures:
+    return {f"{name}: {row}": value for row, value in figures.items()}
+
+
+def serve_tidings(processes: Processes, options: Options) -> tuple[Process, int]:
+    port = next(ports)
+    server = processes.spawn(options.tidings, "serve", TIDINGS_HTTP__PORT=port)
+    wait_until(lambda: call(port, "/readyz"))
+    return server, port
+
+
+@dataclass
+class Counter:
+    """A running system that keeps a counter for each key."""
+
+    server: Process
+    handler: Process
+    port: int
+    progress_port: int
+    send: Callable[[str, int], Request]
+    ask: Callable[[str, int], Request]
+    count_in: Callable[[bytes], int]
+
+    def n_handled(self) -> int:
+        return int(call(self.progress_port, "/handled"))
+
+
+def tidings_counter(processes: Processes, options: Options) -> Figures:
+    server, port = serve_tidings(processes, options)
+    progress = next(ports)
+    handler = processes.spawn(
+        "node",
+        HERE / "counter.mts",
+        progress,
+        TIDINGS_CLIENT__SERVER=f"http://127.0.0.1:{port}",
+        NODE_ENV="production",
+    )
+
+    def send(key: str, by: int, query: str = "") -> Request:
+        event = {"type": "add.v1", "key": key, "data": {"key": key, "by": by}}
+        return f"/v1/topics/counts/events{query}", event
+
+    def ask(key: str, by: int) -> Request:
+        return send(key, by, "?reply_from=counter&wait_ms=30000")
+
+    def count_in(body: bytes) -> int:
+        return int(json.loads(body)["reply"])
+
+    return measure_counter(Counter(server, handler, port, progress, send, ask, count_in), options)
+
+
+def restate_counter(processes: Processes, options: Options) -> Figures:
+    ingress, admin, fabric, service, progress = (next(ports) for _ in range(5))
+    [binary] = options.restate.glob("@restatedev/restate-server-linux-*/bin/restate-server")
+    server = processes.spawn(
+        binary,
+        "--listen-mode=tcp",
+        "--bind-ip=127.0.0.1",
+        "--advertised-host=127.0.0.1",
+        f"--bind-port={fabric}",
+        RESTATE_INGRESS__BIND_ADDRESS=f"127.0.0.1:{ingress}",
+        RESTATE_ADMIN__BIND_ADDRESS=f"127.0.0.1:{admin}",
+        RESTATE_DISABLE_TELEMETRY="true",
+        DO_NOT_TRACK=1,
+        RESTATE_LOG_FILTER="warn",
+        RESTATE_DEFAULT_NUM_PARTITIONS=2,
+        RESTATE_DEFAULT_JOURNAL_RETENTION="0s",
+    )
+    handler = processes.spawn(
+        "node",
+        HERE / "restate-counter.mts",
+        service,
+        progress,
+        NODE_PATH=options.restate,
+        NODE_ENV="production",
+        RESTATE_LOGGING="WARN",
+    )
+    wait_until(lambda: call(progress, "/handled"))
+    wait_until(lambda: call(admin, "/deployments", {"uri": f"http://127.0.0.1:{service}"}))
+
+    def send(key: str, by: int) -> Request:
+        return f"/counter/{key}/add/send", {"key": key, "by": by}
+
+    def ask(key: str, by: int) -> Request:
+        return f"/counter/{key}/add", {"key": key, "by": by}
+
+    return measure_counter(Counter(server, handler, ingress, progress, send, ask, int), options)
+
+
+def measure_counter(counter: Counter, options: Options) -> Figures:
+    def keys(n_events: int, n_keys: int = N_KEYS) -> Iterator[str]:
+        return (f"k{number % n_keys}" for number in range(n_events))
+
+    def measure(
+        request: Callable[[str, int], Request], n_callers: int, keys: Iterator[str]
+    ) -> Figures:
+        nonlocal n_sent
+        n_before = counter.n_handled()
+        stopwatch = Stopwatch(counter.server.pid, counter.handler.pid)
+        exchanges = load(
+            counter.port, (request(key, 1) for key in keys), n_callers, options.seconds
+        )
+        wait_until(lambda: counter.n_handled() >= n_before + len(exchanges))
+        figures = stopwatch.figures(len(exchanges))
+        n_sent += len(exchanges)
+        if request is counter.ask:
+            assert all(counter.count_in(exchange.body) > 0 for exchange in exchanges)
+            times = sorted(exchange.seconds * 1e3 for exchange in exchanges)
+            figures["p50, ms"] = times[len(times) // 2]
+            figures["p99, ms"] = times[len(times) * 99 // 100]
+        return figures
+
+    n_sent = 0
+    wait_until(lambda: call(counter.port, *counter.ask("k0", 0)))
+    figures = {"server memory at the start, MiB": memory_mib(counter.server, "VmRSS")}
+    measure(counter.ask, 64, keys(5_000))  # warms up the JavaScript compiler
+    figures |= named("ask, 1 caller", measure(counter.ask, 1, keys(2_000)))
+    figures |= named("ask, 64 callers", measure(counter.ask, 64, keys(50_000)))
+    figures |= named("ask, 64 callers, one key", measure(counter.ask, 64, keys(50_000, 1)))
+    figures |= named("send, 64 callers", measure(counter.send, 64, keys(50_000)))
+    counts = load(counter.port, (counter.ask(key, 0) for key in keys(N_KEYS)), 64, 60)
+    n_counted = sum(counter.count_in(exchange.body) for exchange in counts)
+    assert n_counted == n_sent, f"{n_sent} events were sent, but the counters have {n_counted}"
+    figures["server memory at the peak, MiB"] = memory_mib(counter.server, "VmHWM")
+    figures["handler memory at the peak, MiB"] = memory_mib(counter.handler, "VmHWM")
+    return figures
+
+
+class Job(tidings.Event, topic="jobs", type="job.v1", key=None):
+    number: int
+    pad: str
+
+
+def payload(number: int) -> dict[str, object]:
+    return {"number": number, "pad": "x" * 230}
+
+
+async def tidings_backlog(processes: Processes, options: Options, n_keys: int) -> Figures:
+    server, port = serve_tidings(processes, options)
+    url, n_events = f"http://127.0.0.1:{port}", N_WARM_UP + options.backlog
+    async with tidings.AsyncClient(server=url) as client:
+        for first in range(0, n_events, 1_000):
+            await client.publish_all(
+                tidings.RawEvent("jobs", "job.v1", payload(number), f"k{number % n_keys}")
+                for number in range(first, min(first + 1_000, n_events))
+            )
+
+    jobs, stopwatch = tidings.Service("jobs"), Stopwatch(server.pid, os.getpid())
+    numbers: list[int] = []
+    finished = asyncio.Event()
+
+    @jobs.on
+    async def handle(job: Job) -> None:
+        numbers.append(job.number)
+        if len(numbers) == N_WARM_UP:
+            stopwatch.restart()
+        elif len(numbers) == n_events:
+            finished.set()
+
+    async with tidings.Instance(jobs, server=url), asyncio.timeout(120):
+        await finished.wait()
+        figures = stopwatch.figures(options.backlog)
+    by_key = [
+        sorted(each, key=lambda number: number % n_keys) for each in (numbers, range(n_events))
+    ]
+    assert by_key[0] == by_key[1], "each event must come once, in the order of its key"
+    return figures
+
+
+async def jetstream_backlog(processes: Processes, options: Options, n_keys: int) -> Figures:
+    port = next(ports)
+    server = processes.spawn(
+        "nats-server", "-a", "127.0.0.1", "-p", port, "-js", "-sd", processes.folder
+    )
+    wait_until(lambda: socket.create_connection(("127.0.0.1", port)).close())
+    client = await nats.connect(f"nats://127.0.0.1:{port}")
+    stream = client.jetstream(timeout=30)
+    await stream.add_stream(name="jobs", subjects=["jobs.>"])
+    # The further events keep the last fetch from waiting for a full batch.
+    for number in range(N_WARM_UP + options.backlog + 1_000):
+        publisher = stream if number % 1_000 == 999 else client
+        await publisher.publish(f"jobs.k{number % n_keys}", json.dumps(payload(number)).encode())
+
+    async def measure(fetch_size: int) -> Figures:
+        subscription = await stream.pull_subscribe("jobs.>", f"jobs-{fetch_size}")
+        for n_wanted in (N_WARM_UP, options.backlog):
+            stopwatch, n_handled = Stopwatch(server.pid, os.getpid()), 0
+            while n_handled < n_wanted:
+                for message in await subscription.fetch(fetch_size, timeout=30):
+                    json.loads(message.data)
+                    await message.ack()
+                    n_handled += 1
+        return stopwatch.figures(n_handled)
+
+    results = [await measure(fetch_size) for fetch_size in FETCH_SIZES]
+    await client.close()
+    return max(results, key=lambda figures: figures["events/s"])
+
+
+def counter_round(options: Options) -> Iterator[Figures]:
+    for measure in (tidings_counter, restate_counter):
+        with Processes() as processes:
+            yield measure(processes, options)
+
+
+def consumer_round(options: Options) -> Iterator[Figures]:
+    for measure in (tidings_backlog, jetstream_backlog):
+        figures: Figures = {}
+        for n_keys in (N_KEYS, 4):
+            with Processes() as processes:
+                figures |= named(
+                    f"{n_keys:,} keys", asyncio.run(measure(processes, options, n_keys))
+                )
+        yield figures
+
+
+def compare(
+    title: str, peer: str, one_round: Callable[[Options], Iterator[Figures]], options: Options
+) -> int:
+    """Prints the medians of the rounds, and returns the number of missed targets."""
+    our_rounds, their_rounds = zip(
+        *(list(one_round(options)) for _ in range(options.rounds)), strict=True
+    )
+    print(f"\n| {title} | tidings | {peer} | ratio | target |\n|---|--:|--:|--:|---|")
+    n_missed = 0
+    for row in our_rounds[0]:
+        ours = statistics.median(figures[row] for figures in our_rounds)
+        theirs = statistics.median(figures[row] for figures in their_rounds)
+        ratio, verdict = ours / theirs, ""
+        if target := TARGETS.get(row):
+            verdict = f"≥ {target}: {'met' if ratio >= target else 'MISSED'}"
+            n_missed += ratio < target
+        print(f"| {row} | {ours:,.1f} | {theirs:,.1f} | {ratio:.2f} | {verdict} |", flush=True)
+    return n_missed
+
+
+def parse_options() -> Options:
+    def absolute(path: str) -> Path:
+        return Path(path).resolve()
+
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("tidings", type=absolute, help="a release build of the command")
+    parser.add_argument("--restate", type=absolute, help="the node_modules that has Restate")
+    parser.add_argument("--only", choices=["counter", "consumer"])
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=3, help="of each load on the counter")
+    parser.add_argument("--backlog", type=int, default=30_000, help="the events for the consumer")
+    options = parser.parse_args()
+    if options.only != "consumer" and not options.restate:
+        parser.error("the counter needs --restate")
+    if options.only != "counter" and not shutil.which("nats-server"):
+        parser.error("the consumer needs nats-server on the PATH")
+    return options
+
+
+def main() -> None:
+    options, n_missed = parse_options(), 0
+    leave_network()
+    if options.only != "counter":
+        n_missed += compare("a consumer in Python", "JetStream", consumer_round, options)
+    if options.only != "consumer":
+        n_missed += compare("a counter in TypeScript", "Restate", counter_round, options)
+    sys.exit(1 if n_missed else 0)
+
+
+if __name__ == "__main__":
+    main()
