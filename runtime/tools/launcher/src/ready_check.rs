@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_new_process_does_not_own_the_unnamed_instance_of_its_predecessor() {
-        let at = "2999-01-01T00:00:01Z".parse::<Timestamp>().unwrap().into();
+        let at = SystemTime::UNIX_EPOCH + Duration::from_secs(32_472_144_001); // 2999-01-01T00:00:01Z
         let owns = |opened: &str| {
             Started { pid: 1, at }.owns(&InstanceInfo {
                 started_at: Some(opened.to_owned()),
