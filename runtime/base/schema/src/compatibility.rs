@@ -19,6 +19,8 @@ use crate::subschemas::{
 
 /// The name under which the root of a schema is defined.
 const ROOT: &str = "tidings.root";
+/// The name under which a linked list of payloads is defined.
+const LIST: &str = "tidings.list";
 /// Ends the name of the closed twin of a definition.
 const CLOSED: &str = ".tidings.closed";
 
@@ -105,13 +107,19 @@ fn try_covers(
     (writer, written): (&Schema, &Value),
 ) -> Result<Compatibility, jsonschema::CanonicalizationError> {
     let unknown = |reason: &str| Ok(Compatibility::Unknown(reason.to_owned()));
-    let written = canonical(closed(with_defined_root(written.clone())))?;
+    let closed = closed(with_defined_root(written.clone()));
+    let written = canonical(closed.clone())?;
     // Every reader covers a writer without values.
     if written.satisfiability() == Satisfiability::No {
         return unknown("the schema of the writer accepts no value");
     }
     let accepted = with_defined_root(reader.accepted.clone());
-    if canonical(certain(accepted.clone()))?.covers(&written)? == Containment::Yes {
+    let certain = certain(accepted.clone());
+    let mut answer = canonical(certain.clone())?.covers(&written)?;
+    if matches!(answer, Containment::Unknown(_)) {
+        answer = canonical(linked_list_of(certain))?.covers(&canonical(linked_list_of(closed))?)?;
+    }
+    if answer == Containment::Yes {
         return Ok(Compatibility::Compatible);
     }
     let accepted = canonical(accepted)?;
@@ -132,7 +140,8 @@ fn canonical(mut schema: Value) -> Result<CanonicalSchema, jsonschema::Canonical
         formats::remove_unchecked(keywords);
     });
     let options = jsonschema::canonical::options().offline().should_validate_formats(true);
-    options.with_pattern_options(PatternOptions::regex()).canonicalize(&schema)
+    // No node compares schemas, so patterns may backtrack here, up to the limit of their engine.
+    options.with_pattern_options(PatternOptions::fancy_regex()).canonicalize(&schema)
 }
 
 /// The values that a reader certainly decodes.
@@ -181,6 +190,19 @@ fn with_defined_root(mut schema: Value) -> Value {
             *reference = format!("#/$defs/{ROOT}").into();
         }
     });
+    outer
+}
+
+/// `jsonschema` compares recursive fields only within a root that is recursive itself. A linked list is such a root,
+/// and it covers another list exactly if its values cover the values of that list.
+fn linked_list_of(mut outer: Value) -> Value {
+    let Some(reference) = outer.get_mut("$ref") else { return outer };
+    let next = json!(format!("#/$defs/{LIST}"));
+    let value = std::mem::replace(reference, next.clone());
+    if let Some(Value::Object(definitions)) = outer.get_mut("$defs") {
+        let properties = json!({"value": {"$ref": value}, "next": {"$ref": next}});
+        definitions.insert(LIST.to_owned(), json!({"type": "object", "properties": properties}));
+    }
     outer
 }
 
@@ -251,7 +273,7 @@ fn first_error(
     let payload = example(&difference, &difference);
     let is_written = jsonschema::canonical::options()
         .should_validate_formats(true)
-        .with_pattern_options(PatternOptions::regex())
+        .with_pattern_options(PatternOptions::fancy_regex())
         .canonicalize(&json!({ "const": payload }))
         .is_ok_and(|it| written.covers(&it).is_ok_and(|it| it == Containment::Yes));
     // An example does not match patterns, so the writer may refuse other fields of it.
