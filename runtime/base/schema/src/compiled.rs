@@ -60,12 +60,14 @@ impl CompiledSchemas {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use tidings_types::schema::SchemaOwner;
 
     use super::*;
 
     fn registered(name: &str) -> RegisteredSchema {
-        let json = serde_json::json!({"anyOf": vec![serde_json::json!({"pattern": "^a"}); 64]});
+        let branches: Vec<_> = (0..64).map(|n| json!({"pattern": format!("^{n}")})).collect();
+        let json = json!({"anyOf": branches});
         let owner = SchemaOwner::Publisher(name.to_owned());
         let schema = RegisteredSchema::new("t.v1".to_owned(), owner, json.to_string().into());
         RegisteredSchema { credential: CredentialName::new(name).ok(), ..schema }

@@ -1,107 +1,37 @@
 //! Limits the work that a schema can cause, because services that are not trusted register schemas.
 
 use serde_json::Value;
-use thiserror::Error;
 
-use crate::subschemas::{DEFINITIONS, Subject, children, target, text};
+use crate::flaw::{Flaw, FlawAt};
+use crate::subschemas::{Subject, children, descendants, target};
 
-/// Subschemas, when each reference is replaced with its target.
-const SUBSCHEMAS_MAX: usize = 10_000;
+/// Subschemas, when each reference is replaced with its target. GitHub's `pull_request` event has about 20,000.
+const SUBSCHEMAS_MAX: usize = 25_000;
 /// Levels of these subschemas.
 const DEPTH_MAX: usize = 64;
-/// Regular expressions, each of which takes memory.
-pub(crate) const PATTERNS_MAX: usize = 64;
 /// Subschemas that a recursion passes for each level of a payload. Each of them takes stack.
 const RECURSION_STEPS_MAX: usize = 8;
-/// Errors that a payload may be able to cause, if they are to be listed. The validator keeps all of them in memory.
-const EXPLAINED_ERRORS_MAX: usize = 1 << 18;
-/// A copy of so much text of a schema takes about the memory of one error.
-const COPIED_BYTES_PER_ERROR: usize = 32;
-/// Levels of a payload whose errors against a recursive schema are listed.
-const EXPLAINED_LEVELS_MAX: usize = 32;
-
-/// A schema needs too much work, or refers to something that it does not contain.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum TooComplex {
-    #[error(
-        "it has more than {SUBSCHEMAS_MAX} subschemas or {DEPTH_MAX} levels, counting the targets of $ref"
-    )]
-    Size,
-    #[error("it has more than {PATTERNS_MAX} patterns")]
-    Patterns,
-    #[error("$ref must be \"#\" or name an entry of $defs in this schema, but is {0:.80}")]
-    Reference(String),
-    #[error("a $ref leads back to itself without entering a property or an item")]
-    Cycle,
-    #[error(
-        "a $ref leads back to itself through more than {RECURSION_STEPS_MAX} subschemas for each property or item"
-    )]
-    LongCycle,
-    #[error("the keyword {0} is not supported in this place")]
-    Keyword(&'static str),
-}
+/// The memory of a parsed array or object, as a multiple of its text.
+pub(crate) const TEXT_MEMORY_FACTOR: usize = 32;
 
 /// The size of a schema that is within the limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Complexity {
     pub(crate) n_subschemas: usize,
     /// Names in `required` and similar keywords. Each can cause an error.
-    n_required: usize,
-    pub(crate) n_patterns: usize,
-    /// The text of the largest schema in a `not`. Each of its errors has a copy of that schema.
-    n_negated_bytes: usize,
-    /// References to a schema that contains them.
-    n_recursions: usize,
+    pub(crate) n_required: usize,
+    /// The memory of the largest part of the schema of which an error has a copy.
+    pub(crate) n_quoted_bytes: usize,
+    pub(crate) is_recursive: bool,
 }
 
 impl Complexity {
-    pub(crate) fn of(root: &Value) -> Result<Self, TooComplex> {
-        let mut complexity = Self::default();
-        complexity.check_keywords(root, root)?;
+    /// Measures a schema in normal form.
+    pub(crate) fn of(root: &Value) -> Result<Self, FlawAt<'_>> {
+        let n_quoted_bytes = descendants(root).map(n_quoted_bytes).max().unwrap_or(0);
+        let mut complexity = Self { n_quoted_bytes, ..Self::default() };
         complexity.expand(root, root, &mut Vec::new(), 0)?;
         Ok(complexity)
-    }
-
-    /// Whether it is cheap to list the errors of a payload. That tries every branch of a recursive schema at
-    /// each level of the payload.
-    pub(crate) fn can_explain(self, payload: &[u8]) -> bool {
-        let count = |signs: &[u8]| payload.iter().filter(|byte| signs.contains(byte)).count();
-        // No payload has more levels than opening brackets.
-        let (n_levels_max, n_values_max) = (count(b"{["), 1 + count(b"{[,"));
-        let n_paths = self.n_recursions.max(1).saturating_pow(n_levels_max as u32);
-        let n_errors = n_paths.saturating_mul((self.n_subschemas + self.n_required) * n_values_max);
-        n_errors <= EXPLAINED_ERRORS_MAX / (1 + self.n_negated_bytes / COPIED_BYTES_PER_ERROR)
-            && (self.n_recursions == 0 || n_levels_max <= EXPLAINED_LEVELS_MAX)
-    }
-
-    fn check_keywords(&mut self, schema: &Value, root: &Value) -> Result<(), TooComplex> {
-        let only_in_root = ["$id", "$schema"]
-            .into_iter()
-            .chain(DEFINITIONS)
-            .filter(|_| !std::ptr::eq(schema, root));
-        let mut unsupported = only_in_root.chain(["$dynamicRef", "$recursiveRef"]);
-        if let Some(keyword) = unsupported.find(|keyword| schema.get(keyword).is_some()) {
-            return Err(TooComplex::Keyword(keyword));
-        }
-        if let Some(reference) = text(schema, "$ref") {
-            let is_plain = match *reference.split('/').collect::<Vec<_>>() {
-                ["#"] => true,
-                ["#", keyword, name] => DEFINITIONS.contains(&keyword) && !name.contains('%'),
-                _ => false,
-            };
-            if !is_plain || target(schema, root).is_none() {
-                return Err(TooComplex::Reference(reference.to_owned()));
-            }
-        }
-        let n_negated_bytes = schema.get("not").map_or(0, |it| it.to_string().len());
-        self.n_negated_bytes = self.n_negated_bytes.max(n_negated_bytes);
-        let for_names = schema.get("patternProperties").and_then(Value::as_object);
-        self.n_patterns +=
-            usize::from(schema.get("pattern").is_some()) + for_names.map_or(0, |it| it.len());
-        if PATTERNS_MAX < self.n_patterns {
-            return Err(TooComplex::Patterns);
-        }
-        children(schema).into_iter().try_for_each(|(_, child)| self.check_keywords(child, root))
     }
 
     /// `path` has the schemas around this schema. Each has its `level`: the depth of the value that it describes.
@@ -111,22 +41,27 @@ impl Complexity {
         root: &'a Value,
         path: &mut Vec<(&'a Value, usize)>,
         level: usize,
-    ) -> Result<(), TooComplex> {
+    ) -> Result<(), FlawAt<'a>> {
         let mut outwards = (1..).zip(path.iter().rev());
         if let Some((n_steps, &(_, outer_level))) =
             outwards.find(|(_, (outer, _))| std::ptr::eq(*outer, schema))
         {
-            self.n_recursions += 1;
+            self.is_recursive = true;
             return match level - outer_level {
-                0 => Err(TooComplex::Cycle),
-                n_levels if n_levels * RECURSION_STEPS_MAX < n_steps => Err(TooComplex::LongCycle),
+                0 => Err((schema, Flaw::Cycle)),
+                n_levels if n_levels * RECURSION_STEPS_MAX < n_steps => {
+                    Err((schema, Flaw::LongCycle(RECURSION_STEPS_MAX)))
+                }
                 _ => Ok(()),
             };
         }
         self.n_subschemas += 1;
-        self.n_required += n_required(schema);
-        if SUBSCHEMAS_MAX < self.n_subschemas || DEPTH_MAX <= path.len() {
-            return Err(TooComplex::Size);
+        self.n_required += required_lists(schema).map(Vec::len).sum::<usize>();
+        if SUBSCHEMAS_MAX < self.n_subschemas {
+            return Err((root, Flaw::Size(SUBSCHEMAS_MAX)));
+        }
+        if DEPTH_MAX <= path.len() {
+            return Err((schema, Flaw::Depth(DEPTH_MAX)));
         }
         path.push((schema, level));
         let referred = target(schema, root).map(|it| (Subject::Same, it));
@@ -142,12 +77,21 @@ impl Complexity {
     }
 }
 
-fn n_required(schema: &Value) -> usize {
+fn required_lists(schema: &Value) -> impl Iterator<Item = &Vec<Value>> {
     let maps =
         ["dependentRequired", "dependencies"].map(|it| schema.get(it).and_then(Value::as_object));
     let lists =
         maps.into_iter().flatten().flat_map(|map| map.values()).chain(schema.get("required"));
-    lists.filter_map(Value::as_array).map(Vec::len).sum()
+    lists.filter_map(Value::as_array)
+}
+
+fn n_quoted_bytes(schema: &Value) -> usize {
+    let quoted = ["not", "const", "pattern"].into_iter().filter_map(|keyword| schema.get(keyword));
+    let n_bytes = |part: &Value| match part {
+        Value::String(text) => text.len(),
+        other => other.to_string().len() * TEXT_MEMORY_FACTOR,
+    };
+    quoted.chain(required_lists(schema).flatten()).map(n_bytes).max().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -157,21 +101,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn required_names_count_towards_the_errors_that_are_listed() {
-        let payload = serde_json::to_vec(&vec![json!({}); 1_000]).unwrap();
-        let can_explain = |n_names: usize| {
-            let names: Vec<_> = (0..n_names).map(|number| number.to_string()).collect();
-            Complexity::of(&json!({"items": {"required": names}})).unwrap().can_explain(&payload)
-        };
-        assert_eq!([can_explain(10), can_explain(200)], [true, false]);
-    }
-
-    #[test]
     fn recursion_passes_few_subschemas_for_each_level() {
         let refusal = |n_wrappers| {
             let list = json!({"items": {"$ref": "#"}});
-            Complexity::of(&(0..n_wrappers).fold(list, |inner, _| json!({"anyOf": [inner]}))).err()
+            let schema = (0..n_wrappers).fold(list, |inner, _| json!({"anyOf": [inner]}));
+            Complexity::of(&schema).err().map(|(_, flaw)| flaw)
         };
-        assert_eq!([refusal(6), refusal(7)], [None, Some(TooComplex::LongCycle)]);
+        assert_eq!([refusal(6), refusal(7)], [None, Some(Flaw::LongCycle(8))]);
     }
 }

@@ -9,11 +9,12 @@ use serde_json::Value;
 use tidings_api::FieldError;
 
 use crate::subschemas::pointer_to;
+use crate::word_class;
 
 /// Errors that are reported for one event.
 const ERRORS_MAX: usize = 32;
 /// Characters of a pointer and of a detail.
-const TEXT_CHARS_MAX: usize = 200;
+pub(crate) const TEXT_CHARS_MAX: usize = 200;
 
 /// The errors quote no values, because bridges log them.
 pub(crate) fn field_errors<'a>(
@@ -52,6 +53,20 @@ fn explain(error: &ValidationError<'_>) -> Vec<FieldError> {
             vec![must_be(pointer, allowed_by(error).iter())]
         }
         Kind::Format { format } => vec![in_payload(pointer, &format!("is not a valid {format}"))],
+        Kind::Pattern { pattern } => {
+            let pattern = word_class::as_written(pattern);
+            vec![in_payload(pointer, &format!("does not match \"{pattern}\""))]
+        }
+        Kind::AdditionalItems { limit } => {
+            vec![in_payload(&format!("{pointer}/{limit}"), "is not a known item")]
+        }
+        Kind::PropertyNames { error } => {
+            let name = error.instance().as_str();
+            let field = name.map_or_else(|| pointer.to_owned(), |name| pointer_to(pointer, name));
+            let of_name =
+                |it: FieldError| in_payload(&field, &format!("has a name that {}", it.detail));
+            explain(error).into_iter().map(of_name).collect()
+        }
         _ => vec![in_payload(pointer, error.masked_with("").to_string().trim_start())],
     }
 }
@@ -80,6 +95,8 @@ fn is_other_variant(error: &ValidationError<'_>, pointer: &str) -> bool {
         error.instance_path().as_str().strip_prefix(pointer).map(|it| it.matches('/').count());
     match error.kind() {
         Kind::Constant { .. } => matches!(depth, Some(0 | 1)),
+        // Schemas from before `const` write a tag like this.
+        Kind::Enum { .. } if allowed_by(error).len() == 1 => matches!(depth, Some(0 | 1)),
         Kind::Type { .. } | Kind::Enum { .. } | Kind::Not { .. } => depth == Some(0),
         _ => false,
     }

@@ -46,8 +46,11 @@ pub(crate) fn is_checked(format: &str) -> bool {
     TEXT_FORMATS.iter().any(|it| it.0 == format) || INTEGER_FORMATS.iter().any(|it| it.0 == format)
 }
 
-/// Removes the format of a schema, unless it is checked.
+/// Removes the format of a schema, unless it is checked. The encoding of a string is never checked: only old drafts
+/// ask for that, and decoders differ about padding.
 pub(crate) fn remove_unchecked(keywords: &mut Map<String, Value>) {
+    keywords.remove("contentEncoding");
+    keywords.remove("contentMediaType");
     if !keywords.get("format").and_then(Value::as_str).is_some_and(is_checked) {
         keywords.remove("format");
     }
@@ -78,7 +81,9 @@ pub(crate) fn replace_with_range(keywords: &mut Map<String, Value>) {
 
 /// Libraries agree only on the start of a time: year, month and day with hyphens between them.
 fn starts_with_date(text: &str) -> bool {
-    let mut numbers = text.trim_start_matches([' ', '+', '-']).split(|c: char| !c.is_ascii_digit());
+    let mut starts =
+        text.trim_start_matches([' ', '+', '-']).split(|c: char| !c.is_ascii_digit() && c != '-');
+    let mut numbers = starts.next().unwrap_or_default().split('-');
     let mut is_next = |min, max| {
         numbers
             .next()

@@ -17,6 +17,16 @@
 // In reading order; each module uses only the modules above it.
 mod subschemas;
 
+mod flaw;
+
+mod references;
+
+mod normal_form;
+
+mod word_class;
+
+mod patterns;
+
 mod formats;
 
 mod example;
@@ -28,6 +38,8 @@ mod field_errors;
 mod meter;
 
 mod metered_json;
+
+mod explanation;
 
 mod schema;
 
@@ -48,6 +60,7 @@ mod asyncapi;
 pub use asyncapi::asyncapi;
 pub use compatibility::{Compatibility, can_read, can_read_transitively, can_replace};
 pub use compiled::CompiledSchemas;
+pub use flaw::Flaw;
 pub use meter::Budget;
 pub use rules::{CheckedEvents, Refusal, TopicRules, UnhandledType};
 pub use rust_type::schema_of;

@@ -1,7 +1,7 @@
 //! Measures the work of a check, and says when it has to stop.
 //!
 //! Work is counted in *steps*: about one for each value or byte that is looked at. The meter belongs to the thread,
-//! because the validator passes no context to the values that it reads. Outside of [`measure`], nothing is limited.
+//! because the validator passes no context to the values that it reads. Outside of [`measure`], time is not limited.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -34,7 +34,16 @@ struct Meter {
     text_bytes_max: usize,
 }
 
+/// The memory that the errors of a validation may take.
+#[derive(Clone, Copy)]
+pub(crate) struct ErrorRoom {
+    pub(crate) n_bytes_left: usize,
+    /// For one error, without the parts of the payload that it quotes.
+    pub(crate) n_bytes_each: usize,
+}
+
 thread_local! {
+    static ERROR_ROOM: Cell<Option<ErrorRoom>> = const { Cell::new(None) };
     static METER: Cell<Option<Meter>> = const { Cell::new(None) };
     /// Until the next reading. It is apart from the meter, so that a step is cheap.
     static STEPS_LEFT: Cell<usize> = const { Cell::new(0) };
@@ -46,6 +55,7 @@ struct Measuring;
 impl Drop for Measuring {
     fn drop(&mut self) {
         METER.set(None);
+        ERROR_ROOM.set(None);
     }
 }
 
@@ -58,6 +68,26 @@ pub(crate) fn measure<T>(budget: Budget, check: impl FnOnce() -> T) -> T {
     METER.set(Some(Meter { budget, began, elapsed: Duration::ZERO, text_bytes_max: usize::MAX }));
     STEPS_LEFT.set(n_steps);
     check()
+}
+
+/// Runs a validation that makes errors. Returns `Err` if they have filled their room. All later work was then left
+/// out, so the later errors mean nothing.
+pub(crate) fn limit_errors<T>(room: ErrorRoom, validate: impl FnOnce() -> T) -> Result<T, T> {
+    ERROR_ROOM.set(Some(room));
+    let errors = validate();
+    let result = if is_full_of_errors() { Err(errors) } else { Ok(errors) };
+    ERROR_ROOM.set(None);
+    result
+}
+
+/// Counts an error that quotes so much of the payload.
+pub(crate) fn spend_on_error(n_quoted_bytes: usize) {
+    let Some(mut room) = ERROR_ROOM.get() else { return };
+    room.n_bytes_left = room.n_bytes_left.saturating_sub(room.n_bytes_each + n_quoted_bytes);
+    ERROR_ROOM.set(Some(room));
+    if is_full_of_errors() {
+        STEPS_LEFT.set(0);
+    }
 }
 
 /// Counts work that is about to be done. Returns `false` if it must be left out.
@@ -87,9 +117,12 @@ pub(crate) fn allow_slow_work() -> bool {
     !is_exhausted()
 }
 
-/// Returns `false` if the budget is exhausted.
+/// Returns `false` if the budget is exhausted, or the room for errors is full.
 #[cold]
 pub(crate) fn read_clock() -> bool {
+    if is_full_of_errors() {
+        return false;
+    }
     if let Some(meter) = METER.get().filter(|_| !is_exhausted()) {
         let elapsed = match meter.budget {
             Budget::Brief => Duration::MAX,
@@ -109,6 +142,10 @@ pub(crate) fn is_slice_over() -> bool {
 /// Whether work was left out, so that the result for the current event means nothing.
 pub(crate) fn is_exhausted() -> bool {
     METER.get().is_some_and(|meter| EVENT_TIME_MAX <= meter.elapsed)
+}
+
+fn is_full_of_errors() -> bool {
+    ERROR_ROOM.get().is_some_and(|room| room.n_bytes_left == 0)
 }
 
 fn exhaust() {

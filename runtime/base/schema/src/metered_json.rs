@@ -14,8 +14,12 @@ use jsonschema_value::json_text::{
 };
 use serde_json::{Number, Value};
 
-use crate::complexity::PATTERNS_MAX;
-use crate::meter::{spend, spend_on_text};
+use crate::field_errors::TEXT_CHARS_MAX;
+use crate::meter::{spend, spend_on_error, spend_on_text};
+use crate::patterns::PATTERNS_MAX;
+
+/// The memory of a string in a list, without its text.
+const STRING_BYTES: usize = 48;
 
 /// [`JsonText`] with counted reads.
 #[derive(Debug)]
@@ -119,11 +123,22 @@ impl<'a> Node<'a, MeteredJson> for MeteredNode<'a> {
     }
 
     fn to_value(&self) -> Cow<'a, Value> {
+        // An error may list the items of an array.
+        spend_on_error(self.n_bytes());
         if spend(self.n_bytes()) { self.0.to_value() } else { Cow::Owned(Value::Null) }
     }
 
+    /// The validator calls this once for each error, and a union parses the value of each error of its branches.
+    /// So only a short string is given out, which may be the name of a field.
     fn lazy_value(&self) -> LazyInstance<'a> {
-        self.step().lazy_value()
+        // An error may list the names of an object's fields.
+        let members = self.as_object().into_iter().flat_map(|object| object.members());
+        spend_on_error(members.map(|(name, _)| STRING_BYTES + name.len()).sum());
+        if self.is_string() && self.n_bytes() <= TEXT_CHARS_MAX {
+            self.0.lazy_value()
+        } else {
+            LazyInstance::Ready(Cow::Owned(Value::Null))
+        }
     }
 
     fn identity(&self) -> Option<NodeIdentity> {

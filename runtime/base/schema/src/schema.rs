@@ -1,37 +1,32 @@
 //! A schema that is ready to check events.
 
 use std::borrow::Cow;
+use std::iter::successors;
 
 use jsonschema::json::{JsonText, JsonTextNode, Node, Object};
-use jsonschema::{Draft, PatternOptions, Validator};
+use jsonschema::{Draft, ValidationError, Validator};
 use serde_json::{Map, Value};
 use thiserror::Error;
 use tidings_api::FieldError;
-use tidings_types::limits::{EVENT_BYTES_MAX, SCHEMA_BYTES_MAX};
+use tidings_types::limits::SCHEMA_BYTES_MAX;
+use tidings_types::schema::SchemaOwner;
 use tidings_types::share::ShareExceeded;
 use uuid::Uuid;
 
-use crate::complexity::{Complexity, TooComplex};
-use crate::field_errors::{field_errors, in_payload};
+use crate::complexity::{Complexity, TEXT_MEMORY_FACTOR};
+use crate::explanation::explain;
+use crate::field_errors::{TEXT_CHARS_MAX, in_payload};
+use crate::flaw::Flaw;
 use crate::formats::{self, INTEGER_FORMATS, TEXT_FORMATS, is_integer_within};
 use crate::meter;
 use crate::metered_json::{Metered, MeteredJson};
+use crate::normal_form::NormalForm;
+use crate::patterns::Patterns;
 use crate::subschemas::{
-    ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, edit_all, names_in, properties,
-    remove_unused_definitions, target, text,
+    ALIAS_OF, ANNOTATIONS, KEY, WRITTEN, branches, descendants, edit_all, names_in, pointer_of,
+    properties, target, text,
 };
 
-/// The memory of one compiled regular expression.
-const PATTERN_BYTES_MAX: usize = 256 * 1024;
-/// The same for all regular expressions of a schema, which get equal parts.
-const ALL_PATTERNS_BYTES_MAX: usize = 2 << 20;
-/// Most regular expressions need less. They are tried with this limit first, because the limit is all that is
-/// known about their size.
-const SMALL_PATTERN_BYTES: usize = 16 * 1024;
-/// The memory of a regular expression as a multiple of its limit: it has two programs, and caches for them.
-const PATTERN_MEMORY_FACTOR: usize = 4;
-/// The memory of the rest of a schema, as a multiple of its text.
-const TEXT_MEMORY_FACTOR: usize = 32;
 /// A schema with more subschemas is never part of a brief check.
 const BRIEF_SUBSCHEMAS_MAX: usize = 256;
 
@@ -42,22 +37,31 @@ pub enum InvalidSchema {
     TooLarge { n_bytes: usize },
     #[error("schema is not JSON: {0}")]
     NotJson(String),
-    #[error("schema is not a valid JSON Schema: {0:.300}")]
-    NotASchema(String),
-    #[error("draft 4 of JSON Schema is not supported; use a draft from 6 to 2020-12")]
-    OldDraft,
-    #[error("x-key must be a JSON Pointer to a field, such as \"/user_id\"")]
-    Key,
-    #[error("x-key is {0:.80}, but the schema has no such property")]
-    KeyWithoutField(String),
+    /// `pointer` is `#` and a JSON Pointer into the schema.
+    #[error("schema cannot be used: {pointer} {flaw}")]
+    Flawed { pointer: String, flaw: Flaw },
     #[error(
         "the document has no keyword of JSON Schema, so it would accept every event; is it an event itself?"
     )]
     NoKeyword,
     #[error("schema cannot be used: {0}")]
-    TooComplex(#[from] TooComplex),
-    #[error("schema cannot be used: {0}")]
     ShareExceeded(#[from] ShareExceeded),
+}
+
+impl InvalidSchema {
+    /// The wrong place in the schema, which is `#` for all of it.
+    pub fn field_error(&self) -> FieldError {
+        match self {
+            Self::Flawed { pointer, flaw } => {
+                FieldError { pointer: pointer.clone(), detail: flaw.to_string() }
+            }
+            whole => FieldError { pointer: "#".to_owned(), detail: whole.to_string() },
+        }
+    }
+
+    fn at(pointer: &str, flaw: Flaw) -> Self {
+        Self::Flawed { pointer: format!("#{pointer:.TEXT_CHARS_MAX$}"), flaw }
+    }
 }
 
 /// A valid schema.
@@ -72,8 +76,12 @@ pub struct Schema {
     validator: Validator<MeteredJson>,
     /// An estimate of its memory.
     pub(crate) n_bytes: usize,
-    /// The longest string that it matches against patterns. A match takes time for each byte of both.
-    text_bytes_max: usize,
+    /// The longest string that it matches against patterns. `None` if it checks no pattern.
+    text_bytes_max: Option<usize>,
+    /// A warning for each pattern that is not checked.
+    pattern_warnings: Vec<String>,
+    /// A warning for consumers, if it forbids unknown fields.
+    closed_warning: Option<String>,
 }
 
 /// The field of a payload that has the key of its event.
@@ -95,33 +103,42 @@ impl Schema {
         if SCHEMA_BYTES_MAX < json.len() {
             return Err(InvalidSchema::TooLarge { n_bytes: json.len() });
         }
-        let mut accepted: Value = serde_json::from_str(json)
+        let mut document: Value = serde_json::from_str(json)
             .map_err(|error| InvalidSchema::NotJson(error.to_string()))?;
-        let take = |keyword| accepted.as_object_mut()?.remove(keyword);
-        let [mut written, key, ..] = [WRITTEN, KEY, "$id", "x-topic", "x-type"].map(take);
-        if text(&accepted, "$schema").is_some_and(|draft| draft.contains("draft-04")) {
-            return Err(InvalidSchema::OldDraft);
-        }
-        if has_only_unknown_keywords(&accepted) {
+        let take = |keyword| document.as_object_mut()?.remove(keyword);
+        let [written, key, ..] = [WRITTEN, KEY, "x-topic", "x-type"].map(take);
+        if has_only_unknown_keywords(&document) {
             return Err(InvalidSchema::NoKeyword);
         }
-        // The limits count only the definitions that are used.
-        written.iter_mut().chain([&mut accepted]).for_each(remove_unused_definitions);
-        written.as_ref().map(Complexity::of).transpose()?;
-        let complexity = Complexity::of(&accepted)?;
-        let key = key.map(|key| KeyField::new(&key, &accepted)).transpose()?;
-        let n_patterns = complexity.n_patterns;
-        let compile = |n_bytes| validator(accepted.clone(), n_bytes).map(|it| (it, n_bytes));
-        let (validator, pattern_bytes) = compile(SMALL_PATTERN_BYTES).or_else(|_| {
-            compile(PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / n_patterns.max(1)))
+        let written =
+            written.as_ref().map(|it| normalize(it, &format!("/{WRITTEN}"))).transpose()?;
+        let (form, complexity) = normalize(&document, "")?;
+        let key = key.map(|key| KeyField::new(&key, &form.root)).transpose();
+        let key = key.map_err(|flaw| InvalidSchema::at(&format!("/{KEY}"), flaw))?;
+        let patterns = Patterns::of(&form.root)
+            .map_err(|(part, flaw)| InvalidSchema::at(&form.origin_of(part), flaw))?;
+        let validator = validator(&patterns).map_err(|error| {
+            let pointer = form.origin_at(error.instance_path().as_str());
+            InvalidSchema::at(&pointer, Flaw::Invalid(error.to_string()))
         })?;
-        let n_bytes =
-            json.len() * TEXT_MEMORY_FACTOR + n_patterns * pattern_bytes * PATTERN_MEMORY_FACTOR;
-        let text_bytes_max = match n_patterns {
-            0 => usize::MAX,
-            _ => EVENT_BYTES_MAX / pattern_bytes.div_ceil(SMALL_PATTERN_BYTES),
-        };
-        Ok(Self { accepted, written, key, complexity, validator, n_bytes, text_bytes_max })
+        let n_text_bytes = json.len().max(form.root.to_string().len());
+        Ok(Self {
+            key,
+            complexity,
+            validator,
+            n_bytes: n_text_bytes * TEXT_MEMORY_FACTOR + patterns.n_bytes(),
+            text_bytes_max: patterns.text_bytes_max(),
+            pattern_warnings: pattern_warnings(&form, &patterns),
+            closed_warning: closed_warning(&form),
+            written: written.map(|(form, _)| form.root),
+            accepted: form.root,
+        })
+    }
+
+    /// Sentences about the effects that this owner may not expect. Each begins with a pointer into the schema.
+    pub fn warnings(&self, owner: &SchemaOwner) -> Vec<String> {
+        let closed = self.closed_warning.iter().filter(|_| !owner.is_publisher());
+        closed.chain(&self.pattern_warnings).cloned().collect()
     }
 
     /// The wrong fields of a payload, at most 32. There are none if the schema accepts it.
@@ -132,13 +149,7 @@ impl Schema {
         if self.accepts(document.root()) {
             return Vec::new();
         }
-        if !meter::allow_slow_work() || !self.complexity.can_explain(payload) {
-            return vec![in_payload(
-                "",
-                "does not match, and is too large to name the wrong fields",
-            )];
-        }
-        let errors = field_errors(self.validator.iter_errors(Metered(document.root())));
+        let errors = explain(&self.validator, self.complexity, document.root());
         if errors.is_empty() { vec![in_payload("", "does not match")] } else { errors }
     }
 
@@ -149,9 +160,9 @@ impl Schema {
 
     /// The result means nothing if the meter is exhausted afterwards.
     pub(crate) fn accepts(&self, payload: JsonTextNode<'_>) -> bool {
-        let Complexity { n_patterns, n_subschemas, .. } = self.complexity;
-        let is_plain = n_patterns == 0 && n_subschemas <= BRIEF_SUBSCHEMAS_MAX;
-        meter::set_text_bytes_max(self.text_bytes_max);
+        let n_subschemas = self.complexity.n_subschemas;
+        let is_plain = self.text_bytes_max.is_none() && n_subschemas <= BRIEF_SUBSCHEMAS_MAX;
+        meter::set_text_bytes_max(self.text_bytes_max.unwrap_or(usize::MAX));
         (is_plain || meter::allow_slow_work())
             && meter::spend(n_subschemas)
             && self.validator.is_valid(Metered(payload))
@@ -170,11 +181,10 @@ impl Schema {
 }
 
 impl KeyField {
-    fn new(pointer: &Value, root: &Value) -> Result<Self, InvalidSchema> {
-        let pointer =
-            pointer.as_str().filter(|it| it.starts_with('/')).ok_or(InvalidSchema::Key)?;
+    fn new(pointer: &Value, root: &Value) -> Result<Self, Flaw> {
+        let pointer = pointer.as_str().filter(|it| it.starts_with('/')).ok_or(Flaw::Key)?;
         // A reference may have further keywords beside it.
-        let with_target = |schema| [schema].into_iter().chain(target(schema, root));
+        let with_target = |schema| successors(Some(schema), |&it| target(it, root));
         let (mut spellings, mut place) = (Vec::new(), root);
         for name in names_in(pointer) {
             let fields = || with_target(place).flat_map(properties);
@@ -183,7 +193,7 @@ impl KeyField {
                 && fields().next().is_some()
                 && !with_target(place).any(has_further_properties)
             {
-                return Err(InvalidSchema::KeyWithoutField(pointer.to_owned()));
+                return Err(Flaw::KeyWithoutField(pointer.to_owned()));
             }
             let aliases = fields().filter(|(_, it)| text(it, ALIAS_OF) == Some(&name));
             spellings.push(aliases.map(|(alias, _)| alias).chain([&name]).cloned().collect());
@@ -224,16 +234,44 @@ fn has_only_unknown_keywords(schema: &Value) -> bool {
         && !names().any(|name| Draft::Draft202012.is_known_keyword(name))
 }
 
-fn validator(
-    mut schema: Value,
-    pattern_bytes: usize,
-) -> Result<Validator<MeteredJson>, InvalidSchema> {
+/// The normal form of the schema at the pointer `place`, if that is within the limits.
+fn normalize<'a>(
+    schema: &'a Value,
+    place: &str,
+) -> Result<(NormalForm<'a>, Complexity), InvalidSchema> {
+    let flawed = |pointer: String, flaw| InvalidSchema::at(&format!("{place}{pointer}"), flaw);
+    let form = NormalForm::of(schema)
+        .map_err(|(part, flaw)| flawed(pointer_of(part, schema).unwrap_or_default(), flaw))?;
+    let complexity =
+        Complexity::of(&form.root).map_err(|(part, flaw)| flawed(form.origin_of(part), flaw))?;
+    Ok((form, complexity))
+}
+
+fn pattern_warnings(form: &NormalForm<'_>, patterns: &Patterns<'_>) -> Vec<String> {
+    let warnings = patterns.unchecked.values().map(|(schema, reason)| {
+        let pointer = form.origin_of(schema);
+        format!("#{pointer:.TEXT_CHARS_MAX$} has a pattern that is not checked, because {reason}")
+    });
+    warnings.collect()
+}
+
+fn closed_warning(form: &NormalForm<'_>) -> Option<String> {
+    let for_unknown_fields = descendants(&form.root)
+        .flat_map(|it| [it.get("additionalProperties"), it.get("unevaluatedProperties")]);
+    let pointer = form.origin_of(for_unknown_fields.flatten().find(|it| **it == false)?);
+    Some(format!(
+        "#{pointer:.TEXT_CHARS_MAX$} forbids unknown fields, so events may be refused once their publisher adds a \
+         field; with zod, use z.object and io: \"input\", and with pydantic, leave out extra=\"forbid\""
+    ))
+}
+
+fn validator(patterns: &Patterns<'_>) -> Result<Validator<MeteredJson>, ValidationError<'static>> {
+    let mut schema = patterns.checked_schema();
     edit_all(&mut schema, &mut formats::remove_unchecked);
-    // The default engine for patterns backtracks, which can take any time.
-    let patterns = PatternOptions::regex().size_limit(pattern_bytes).dfa_size_limit(pattern_bytes);
     let mut options = jsonschema::options_for::<MeteredJson>()
         .offline()
-        .with_pattern_options(patterns)
+        .with_pattern_options(patterns.options())
+        .with_pattern_cache(patterns.cache.clone())
         .should_validate_formats(true);
     for (name, is_valid) in TEXT_FORMATS {
         options = options.with_format(name, is_valid);
@@ -242,8 +280,5 @@ fn validator(
         options =
             options.with_number_format(name, move |number| is_integer_within(number, min, max));
     }
-    let invalid = |error: jsonschema::ValidationError<'_>| {
-        InvalidSchema::NotASchema(format!("at #{}: {error}", error.instance_path()))
-    };
-    options.build(&schema).map_err(invalid)
+    options.build(&schema)
 }

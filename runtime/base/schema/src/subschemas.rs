@@ -1,7 +1,5 @@
 //! The structure of a JSON Schema: its subschemas, its references, and our own keywords.
 
-use std::collections::BTreeSet;
-
 use serde_json::{Map, Value};
 
 pub(crate) const KEY: &str = "x-key";
@@ -17,6 +15,13 @@ pub(crate) const ANNOTATIONS: [&str; 5] =
 pub(crate) const BRANCHES: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// The keywords that hold the targets of references, in the drafts 2020-12 and 7.
 pub(crate) const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
+
+/// Tells a part of a document from equal parts in other places, while the document is borrowed.
+pub(crate) type Identity = *const Value;
+
+pub(crate) const fn identity(part: &Value) -> Identity {
+    part
+}
 
 /// The value that a subschema describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +70,38 @@ pub(crate) fn children(schema: &Value) -> Vec<(Subject, &Value)> {
     children
 }
 
+/// The direct subschemas, without definitions.
+pub(crate) fn applied_children(schema: &Value) -> impl Iterator<Item = &Value> {
+    let applied = children(schema).into_iter().filter(|(subject, _)| *subject != Subject::Referrer);
+    applied.map(|(_, child)| child)
+}
+
+/// A schema and all its subschemas, each before its children.
+pub(crate) fn descendants(root: &Value) -> impl Iterator<Item = &Value> {
+    let mut pending = vec![root];
+    std::iter::from_fn(move || {
+        let schema = pending.pop()?;
+        pending.extend(children(schema).into_iter().rev().map(|(_, child)| child));
+        Some(schema)
+    })
+}
+
+/// Copies keywords, and replaces each of their direct subschemas.
+pub(crate) fn map_children<'a>(
+    keywords: impl Iterator<Item = (&'a String, &'a Value)>,
+    replace: &dyn Fn(&Value) -> Value,
+) -> Map<String, Value> {
+    let copy = |keyword: &str, value: &Value| match (shape_of(keyword), value) {
+        (None, _) => value.clone(),
+        (Some((_, true)), Value::Object(named)) => {
+            named.iter().map(|(name, child)| (name.clone(), replace(child))).collect()
+        }
+        (_, Value::Array(list)) => list.iter().map(replace).collect(),
+        (_, single) => replace(single),
+    };
+    keywords.map(|(keyword, value)| (keyword.clone(), copy(keyword, value))).collect()
+}
+
 /// Edits a schema and all its subschemas, the innermost first. Boolean schemas are left out.
 pub(crate) fn edit_all(schema: &mut Value, edit: &mut dyn FnMut(&mut Map<String, Value>)) {
     edit_with_subjects(schema, Subject::Member, &mut |_, keywords| edit(keywords));
@@ -92,24 +129,6 @@ pub(crate) fn edit_with_subjects(
 /// The schema to which this schema refers with `$ref`.
 pub(crate) fn target<'a>(schema: &Value, root: &'a Value) -> Option<&'a Value> {
     root.pointer(text(schema, "$ref")?.strip_prefix('#')?)
-}
-
-/// Removes the definitions to which no reference leads.
-pub(crate) fn remove_unused_definitions(root: &mut Value) {
-    let (mut used, mut pending) = (BTreeSet::new(), vec![&*root]);
-    while let Some(schema) = pending.pop() {
-        let inner =
-            children(schema).into_iter().filter(|(subject, _)| *subject != Subject::Referrer);
-        pending.extend(inner.map(|(_, child)| child));
-        if text(schema, "$ref").is_some_and(|reference| used.insert(reference.to_owned())) {
-            pending.extend(target(schema, root));
-        }
-    }
-    for keyword in DEFINITIONS {
-        if let Some(Value::Object(definitions)) = root.get_mut(keyword) {
-            definitions.retain(|name, _| used.contains(&pointer_to(&format!("#/{keyword}"), name)));
-        }
-    }
 }
 
 pub(crate) fn text<'a>(schema: &'a Value, keyword: &str) -> Option<&'a str> {
@@ -144,6 +163,21 @@ pub(crate) fn push(keywords: &mut Map<String, Value>, keyword: &str, subschema: 
 /// Appends a name to a JSON Pointer (RFC 6901).
 pub(crate) fn pointer_to(parent: &str, name: &str) -> String {
     format!("{parent}/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
+/// The JSON Pointer to a part of a document.
+pub(crate) fn pointer_of(part: &Value, document: &Value) -> Option<String> {
+    match document {
+        _ if identity(part) == identity(document) => Some(String::new()),
+        Value::Object(members) => members.iter().find_map(|(name, member)| {
+            pointer_of(part, member).map(|rest| pointer_to("", name) + &rest)
+        }),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .find_map(|(idx, item)| pointer_of(part, item).map(|rest| format!("/{idx}{rest}"))),
+        _ => None,
+    }
 }
 
 /// The names in a JSON Pointer.

@@ -226,15 +226,21 @@ fn a_type_without_a_handler_names_the_nearest_known_type() {
 
 #[test]
 fn schemas_beyond_the_limits_are_refused() {
-    let wide: serde_json::Map<_, _> = (0..10_000).map(|n| (n.to_string(), json!(true))).collect();
+    let patterns: Vec<_> = (0..65).map(|n| json!({"pattern": n.to_string()})).collect();
+    let reused = |part| json!({"items": part, "contains": {"$ref": "#/items"}});
     for (schema, expected) in [
-        (json!({"$ref": "https://example.org/a.json"}), "$ref must be"),
-        (json!({"$ref": "#/$defs/missing"}), "$ref must be"),
-        (json!({"anyOf": [{"$ref": "#"}]}), "leads back to itself"),
-        (json!({"properties": wide}), "more than 10000 subschemas"),
-        (json!({"anyOf": vec![json!({"pattern": "a"}); 65]}), "more than 64 patterns"),
-        (json!({"pattern": "(?=a)"}), "not a valid JSON Schema"),
-        (json!({"type": "text"}), "not a valid JSON Schema"),
+        (json!({"$ref": "https://example.org/a.json"}), "#/$ref must name a subschema"),
+        (json!({"items": {"$ref": "#/$defs/missing"}}), "#/items/$ref must name a subschema"),
+        (json!({"$ref": "#/default", "default": {}}), "#/$ref must name a subschema"),
+        (json!({"anyOf": [{"$ref": "#"}]}), "# leads back to itself"),
+        (json!({"items": {"$id": "a", "anyOf": [{"$ref": "a"}]}}), "#/items leads back to itself"),
+        (json!({"items": {"$id": "a".repeat(600)}}), "#/items gives an address of more than"),
+        (json!({"items": {"$dynamicRef": "#a"}}), "#/items/$dynamicRef is not supported"),
+        (json!({"not": {"$schema": "http://json-schema.org/draft-06/schema"}}), "#/not/$schema"),
+        (reused(json!({"anyOf": vec![true; 12_500]})), "more than 25000 subschemas"),
+        (json!({"anyOf": patterns}), "more than 64 patterns"),
+        (reused(json!({"pattern": "(a"})), "#/items has the pattern (a, whose brackets"),
+        (reused(json!({"type": "text"})), "#/items/type is not valid JSON Schema"),
         (json!({"x-key": "id"}), "x-key must be"),
         (json!({"x-key": "/idd", "properties": {"id": true}}), "has no such property"),
         (json!({"parcel_id": "p-1", "title": "Books"}), "is it an event itself?"),
