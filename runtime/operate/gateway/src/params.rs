@@ -108,7 +108,10 @@ pub(crate) fn publish_content(headers: &HeaderMap) -> Result<PublishFormat, Prob
 /// cannot command a node on loopback.
 pub(crate) fn demand_json(headers: &HeaderMap) -> Result<(), Problem> {
     let found = media_type(headers)?;
-    if found.eq_ignore_ascii_case("application/json") {
+    if ["application/json", "application/schema+json"]
+        .iter()
+        .any(|it| found.eq_ignore_ascii_case(it))
+    {
         return Ok(());
     }
     Err(content_problem(found, "application/json"))

@@ -12,7 +12,7 @@ use tidings_api::routes::ExplainCode;
 use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_node::http_consumers::LeaseError;
-use tidings_schema::Refusal;
+use tidings_schema::{InvalidSchema, Refusal};
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
@@ -153,6 +153,13 @@ impl From<ShareExceeded> for Problem {
             _ => error_codes::SHARE_FULL,
         };
         Self::new(code, exceeded.to_string())
+    }
+}
+
+impl From<InvalidSchema> for Problem {
+    fn from(invalid: InvalidSchema) -> Self {
+        let problem = Self::new(error_codes::BAD_SCHEMA, invalid.to_string());
+        Self { errors: vec![invalid.field_error()], ..problem }
     }
 }
 

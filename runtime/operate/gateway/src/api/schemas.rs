@@ -54,12 +54,12 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
     };
     caller.check(api.handle(), action).await?;
     let (JsonSchema(sent), _memory) = api.hold_json(call.request, 8 * SCHEMA_BYTES_MAX).await?;
-    let json = caller.in_turn(api.handle(), || checked_text(&sent)).await?;
+    let (json, warnings) = caller.in_turn(api.handle(), || checked_text(&sent, &owner)).await?;
     let response = RegistrationInfo {
         owner: owner.name().to_owned(),
         topic: topic.to_string(),
         kind: event_type.clone(),
-        warnings: Vec::new(),
+        warnings,
     };
     api.admin()
         .register_schema(
@@ -77,12 +77,11 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveSchemas>) -> ApiResult<Rem
     ok(&api.admin().remove_schemas((&topic, event_type), owner, keep_newest).await?)
 }
 
-/// Compiles a schema, and writes it again, so that other white space is no other version.
-fn checked_text(sent: &RawValue) -> Result<String, Problem> {
+/// Compiles a schema, and writes it again, so that other white space is no other version. Also returns its warnings.
+fn checked_text(sent: &RawValue, owner: &SchemaOwner) -> Result<(String, Vec<String>), Problem> {
     let json = sent.get().parse::<Value>().map_err(|error| json_problem(&error))?.to_string();
-    Schema::parse(&json)
-        .map_err(|error| Problem::new(error_codes::BAD_SCHEMA, error.to_string()))?;
-    Ok(json)
+    let warnings = Schema::parse(&json)?.warnings(owner);
+    Ok((json, warnings))
 }
 
 fn topic_and_type(name: String, event_type: String) -> Result<(TopicName, String), Problem> {

@@ -43,6 +43,24 @@ fn keys(node: &Served) -> Vec<Value> {
 }
 
 #[test]
+fn a_registration_has_warnings_and_a_refusal_has_a_pointer() {
+    let node = served();
+    let put = |query: &str, schema: &Value| {
+        let header = "content-type: application/schema+json\r\n";
+        node.ask("PUT", &format!("{SCHEMA}{query}"), header, &schema.to_string()).json()
+    };
+    let schema =
+        json!({"properties": {"id": {"pattern": "^(?!-)"}}, "additionalProperties": false});
+    let unchecked =
+        "#/properties/id has a pattern that is not checked, because lookaround can take any time";
+    assert_eq!(put("", &schema)["warnings"], json!([unchecked]));
+    let of_consumer = put("?group=billing", &schema)["warnings"].to_string();
+    assert!(of_consumer.contains("#/additionalProperties forbids unknown fields"), "{of_consumer}");
+    let refused = put("", &json!({"items": {"$ref": "other.json"}}));
+    assert_eq!(refused["errors"][0]["pointer"], "#/items/$ref");
+}
+
+#[test]
 fn nothing_of_a_request_with_a_wrong_event_is_stored() {
     let node = served();
     assert_eq!(node.ask("PUT", SCHEMA, JSON, r#"{"type":7}"#).code(), "T0314");
