@@ -1,5 +1,7 @@
 //! The whole system: `/v1/live`, `/v1/nodes`, `/v1/history` and `/v1/incidents`.
 
+use std::collections::BTreeSet;
+
 use axum::http::{HeaderValue, StatusCode, header};
 use tidings_api::routes::{
     ContinueWithout, DrainNode, ListIncidents, ListInstances, ListNodes, RemoveNodes, ShowHistory,
@@ -45,7 +47,7 @@ pub(crate) async fn drain(api: Api, call: Call<DrainNode>) -> ApiResult<NodeChan
 pub(crate) async fn remove(api: Api, call: Call<RemoveNodes>) -> ApiResult<NodeChangeInfo> {
     let NodeRemoval { nodes, successor, dry_run } = api.read_json(call.request).await?;
     let nodes = node_ids(&nodes)?;
-    let successor = node_ids(successor.as_slice())?.pop();
+    let successor = successor.as_deref().map(node_id).transpose()?;
     let names = nodes.iter().map(ToString::to_string).collect();
     api.admin().remove_nodes(nodes, successor, dry_run).await?;
     let done = if dry_run { "checked" } else { "removed" };
@@ -76,7 +78,15 @@ pub(crate) async fn incidents(api: Api, _: Call<ListIncidents>) -> ApiResult<Vec
     ok(&api.admin().incidents().await)
 }
 
+/// At least one node. A node that is named twice counts once.
 fn node_ids(names: &[String]) -> Result<Vec<NodeId>, Problem> {
-    let ids: Result<_, String> = names.iter().map(|name| name.parse()).collect();
-    ids.map_err(|why| Problem::new(error_codes::WRONG_SHAPE, why))
+    if names.is_empty() {
+        return Err(Problem::new(error_codes::WRONG_SHAPE, "nodes must name at least one node"));
+    }
+    let ids: BTreeSet<_> = names.iter().map(|name| node_id(name)).collect::<Result<_, _>>()?;
+    Ok(ids.into_iter().collect())
+}
+
+fn node_id(name: &str) -> Result<NodeId, Problem> {
+    name.parse().map_err(|why: String| Problem::new(error_codes::WRONG_SHAPE, why))
 }

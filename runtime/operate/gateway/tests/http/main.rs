@@ -775,3 +775,12 @@ fn purged_events_are_gone_and_said_to_be() {
     let topic = served.get("/v1/topics/users").json();
     assert_eq!((&topic["start"], &topic["end"]), (&json!(3), &json!(5)));
 }
+
+#[test]
+fn a_removal_of_no_nodes_is_refused_for_good() {
+    let served = served();
+    for body in [r#"{"nodes":[]}"#, r#"{"nodes":[],"dry_run":true}"#] {
+        let answer = served.post("/v1/nodes/remove", body);
+        assert_eq!((answer.status, answer.json()["retry"].as_str()), (422, Some("never")));
+    }
+}
