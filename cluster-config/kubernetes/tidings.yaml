@@ -73,6 +73,7 @@ spec:
       terminationGracePeriodSeconds: 30
       # Otherwise variables about the service tidings-http look like settings, and the node refuses them.
       enableServiceLinks: false
+      automountServiceAccountToken: false
       # Each node on a machine of its own, as long as there are enough; never fewer than three machines.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
