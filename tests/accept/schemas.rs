@@ -90,6 +90,8 @@ mod release {
 }
 
 mod slow {
+    mod tools;
+
     use super::*;
 
     /// The parser drops keywords beside `$ref`, and takes `#` for the whole document. Both would change these results.
