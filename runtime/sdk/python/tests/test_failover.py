@@ -1,6 +1,7 @@
 """Clients and services behind nodes and proxies that fail."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 
 import aiohttp
@@ -78,3 +79,17 @@ async def test_a_refused_service_says_why_it_is_not_ready(node: TestNode) -> Non
         assert refused.value.status == 401
         with pytest.raises(TimeoutError, match=r"worker is not ready: .*T0212"):
             await instance.wait_until_ready(0.2)
+
+
+async def test_a_blocked_loop_is_not_blamed_on_the_node() -> None:
+    """The server shares the event loop, and blocks it beyond the timeout of the client."""
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        time.sleep(0.7)
+        return web.json_response({"first_offset": 7})
+
+    async with (
+        test_utils.RawTestServer(answer) as server,
+        tidings.AsyncClient(server=str(server.make_url("")), timeout=0.4) as client,
+    ):
+        assert (await client.publish(tidings.RawEvent("jobs", "job.v1", {}))).offset == 7

@@ -144,7 +144,11 @@ class Lease:
         )
 
     def _lose(self, error: Exception) -> None:
-        if self.is_open:
+        # A lease also ends with its last outcome, so a repeat of that report gets 410.
+        is_gone = isinstance(error, Refused) and error.status == 410
+        if is_gone and len(self.outcomes) == self._n_events:
+            log.debug("a lease of %s had ended before its last report", self.scope.group)
+        elif self.is_open:
             log.warning(
                 "%s has lost a lease, whose open events come again: %s", self.scope.group, error
             )

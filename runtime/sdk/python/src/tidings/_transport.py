@@ -3,7 +3,8 @@
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from functools import lru_cache
 from time import monotonic
 from typing import TypeVar
@@ -86,7 +87,7 @@ class Transport:
         session = self._session or self._open()
         try:
             async with (
-                asyncio.timeout(limit),
+                _fair_timeout(limit),
                 session.request(
                     method, url, data=body, headers=headers, allow_redirects=False
                 ) as response,
@@ -116,6 +117,24 @@ class Transport:
 @lru_cache(maxsize=256)
 def warn_once(warning: str) -> None:
     log.warning("%s", warning)
+
+
+@asynccontextmanager
+async def _fair_timeout(limit: float) -> AsyncIterator[None]:
+    """If the timer fires late, the event loop was blocked, and gets time to read the answer."""
+    loop = asyncio.get_running_loop()
+    due = loop.time() + limit
+
+    def expire() -> None:
+        lateness = loop.time() - due
+        timeout.reschedule(loop.time() + min(lateness, PATIENCE))
+
+    async with asyncio.timeout(None) as timeout:
+        timer = loop.call_at(due, expire)
+        try:
+            yield
+        finally:
+            timer.cancel()
 
 
 def _pause(n_rounds: int, problem: Problem) -> float:

@@ -15,6 +15,7 @@ from uuid import uuid4
 import aiohttp
 import msgspec
 
+from ._threads import background_loop
 from ._transport import Body
 from ._wire import Delivery, Response, StoredEvent
 from .client import AsyncClient, Group
@@ -130,17 +131,9 @@ class TestNode(AsyncClient):
         Raises `TimeoutError` with the open events if that takes more real time than `timeout`.
         """
         ms = millis(seconds) + millis(timedelta(minutes=minutes, hours=hours, days=days))
-        body = {"ms": ms, "wait_ms": millis(timeout)}
-        limit = aiohttp.ClientTimeout(millis(timeout) / 1000 + _PROCESS_TIMEOUT)
-        # The transport would repeat a failed request, and so move the clock twice.
-        async with aiohttp.request(
-            "POST", f"{self.url}/v1/test/advance", json=body, timeout=limit
-        ) as response:
-            answer = await response.json(content_type=None)
-        if answer.get("code") == "T0340":
-            raise TimeoutError(answer["detail"])
-        if not response.ok:
-            raise Refused(answer["detail"], response.status, answer["code"])
+        # A handler may block the event loop of the test while the request is half sent.
+        advancing = _advance(self.url, ms, millis(timeout))
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(advancing, background_loop()))
 
     async def wait_until_settled(self) -> None:
         """Waits until each event is settled, or waits for a later time."""
@@ -280,6 +273,20 @@ class TestCx(Cx[State]):
 
 def _delay(ms: object) -> timedelta | None:
     return timedelta(milliseconds=ms) if isinstance(ms, int) else None
+
+
+async def _advance(url: str, ms: int, wait_ms: int) -> None:
+    body = {"ms": ms, "wait_ms": wait_ms}
+    limit = aiohttp.ClientTimeout(wait_ms / 1000 + _PROCESS_TIMEOUT)
+    # The transport would repeat a failed request, and so move the clock twice.
+    async with aiohttp.request(
+        "POST", f"{url}/v1/test/advance", json=body, timeout=limit
+    ) as response:
+        answer = await response.json(content_type=None)
+    if answer.get("code") == "T0340":
+        raise TimeoutError(answer["detail"])
+    if not response.ok:
+        raise Refused(answer["detail"], response.status, answer["code"])
 
 
 @asynccontextmanager
