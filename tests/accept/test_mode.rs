@@ -165,8 +165,8 @@ fn retries_follow_the_clock() {
         node.advance(DAY_MS);
         assert_eq!(node.cli().list("dead ls g").len(), 1);
     });
-    // A back-off has jitter.
-    assert!(matches!(hours_between(&times)[..], [2..=6, 2..=6]), "{times:?}");
+    // Each back-off is random, from zero up to its limit.
+    assert!(matches!(hours_between(&times)[..], [0..=4, 0..=4]), "{times:?}");
 
     let wait = |_: &Value| json!({"outcome": "retry", "delay_ms": HOUR_MS});
     let times = node.serve(&plan, wait, || {

@@ -154,7 +154,7 @@ impl Deployment {
     /// Waits until this many events of the group wait for this reason.
     #[track_caller]
     pub(super) fn wait_for_backlog(&self, group: &str, reason: &str, n_events: u64) {
-        let is_it = |it: &Value| it["reason"] == reason && it["events"] == n_events;
+        let is_it = |it: &Value| it["waits_for"]["reason"] == reason && it["events"] == n_events;
         self.wait_for_group(group, |it| items(&it["backlog"]["reasons"]).iter().any(is_it));
     }
 
