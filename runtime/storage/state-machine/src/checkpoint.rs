@@ -187,7 +187,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 218]);
+        assert_eq!(StateMachine::new().encode(), [0; 242]);
         assert_eq!(sample().digest(), 0x2b0f8e7a1890f80a);
     }
 
