@@ -38,9 +38,6 @@ mod slow {
 
     use super::*;
 
-    const KILLS: u64 = 10;
-    /// Each order gets one double request: with one id if its number is even, and otherwise with two ids.
-    const ORDERS: u64 = 2_000;
     const ASK: &str = "/v1/topics/orders/events?reply_from=orders&wait_ms=2000";
 
     struct Callers {
@@ -90,9 +87,9 @@ mod slow {
     }
 
     /// For each order, the id of the request whose handler has emitted its cancellation.
-    fn causes(cluster: &Cluster) -> BTreeMap<u64, Value> {
+    fn causes(cluster: &Cluster, n_orders: u64) -> BTreeMap<u64, Value> {
         let cancelled = cluster.events("order-results");
-        assert_eq!(cancelled.len() as u64, ORDERS);
+        assert_eq!(cancelled.len() as u64, n_orders);
         let cause = |event: &Value| {
             let header =
                 event["headers"].as_array().unwrap().iter().find(|it| it[0] == "causationid");
@@ -101,23 +98,28 @@ mod slow {
         cancelled.iter().map(cause).collect()
     }
 
+    /// Each order gets one double request: with one id if its number is even, and otherwise with two ids.
     /// The log is the judge: a caller must hear "accepted" exactly if its id has caused the cancellation.
     #[test]
     #[ignore = "slow"]
     fn double_requests_get_no_wrong_answer_while_leaders_are_killed() {
+        let (n_orders, n_kills) = sized((100_u64, 2), (2_000, 10));
         let cluster = Cluster::of_test_nodes("orders", &[RELAXED]);
         cluster.wait_for_text("group show orders", "order.placed.v1");
         let placed = |id: String| json!({ "type": "order.placed.v1", "key": id, "data": { "order_id": id, "cents": 1 } });
-        cluster.publish_all("orders", (0..ORDERS).map(|order| placed(order.to_string()))).unwrap();
+        cluster
+            .publish_all("orders", (0..n_orders).map(|order| placed(order.to_string())))
+            .unwrap();
         let callers = Callers { ports: NODES.map(|node| cluster.port(node)), n_repeats: 0.into() };
         let mut clicks = Vec::new();
-        for round in 0..KILLS {
+        for round in 0..n_kills {
             let (leader, orders) =
-                (cluster.leader(), round * ORDERS / KILLS..(round + 1) * ORDERS / KILLS);
+                (cluster.leader(), round * n_orders / n_kills..(round + 1) * n_orders / n_kills);
             clicks.extend(callers.click_twice(orders, cluster.pid(&leader)));
             cluster.run(&format!("revive {leader}"));
         }
-        let (causes, n_repeats) = (causes(&cluster), callers.n_repeats.load(Ordering::Relaxed));
+        let (causes, n_repeats) =
+            (causes(&cluster, n_orders), callers.n_repeats.load(Ordering::Relaxed));
         let all = || clicks.iter().flat_map(|(order, pair)| pair.iter().map(move |it| (order, it)));
         let n_accepted = all().filter(|(_, (_, is_accepted))| *is_accepted).count();
         let n_wrong = all()
@@ -130,11 +132,11 @@ mod slow {
         let n_changed =
             clicks.iter().filter(|(order, pair)| callers.cancel(*order, 1) != pair[1]).count();
         println!(
-            "{ORDERS} double requests, half with one id and half with two; {KILLS} leaders killed; {n_repeats} \
+            "{n_orders} double requests, half with one id and half with two; {n_kills} leaders killed; {n_repeats} \
              requests repeated; {n_accepted} accepted; {} rejected; {n_wrong} wrong; {n_changed} changed by a restart",
             all().count() - n_accepted,
         );
-        assert_eq!((n_accepted as u64, n_wrong, n_changed), (ORDERS / 2 * 3, 0, 0));
-        assert!(KILLS <= n_repeats, "the kills have met no request");
+        assert_eq!((n_accepted as u64, n_wrong, n_changed), (n_orders / 2 * 3, 0, 0));
+        assert!(n_kills <= n_repeats, "the kills have met no request");
     }
 }
