@@ -226,7 +226,7 @@ const REFUSE_ONCE: &str = "{
         if (!path.endsWith('/v1/nodes/remove')) return send(path, options);
         window.fetch = send;
         const problem = { detail: 'n4 has not received the whole log yet', retry: 'same' };
-        return Promise.resolve(new Response(JSON.stringify(problem), { status: 503 }));
+        return Promise.resolve(Response.json(problem, { status: 503 }));
     };
 }";
 
