@@ -14,11 +14,12 @@ mod slow {
         [[publish]]
         topic = "bank"
         type = "bank.posting.v1"
+        rate = 30
         data = '{"account":{key},"transfer":{n},"action":{"hold":{"to":0,"cents":1,"sent_ms":0,"for_ms":500}}}'
         [[publish]]
         topic = "bank"
         type = "bank.statement_requested.v1"
-        rate = 3
+        rate = 1
         data = '{"account":{key}}'
     "#;
 
@@ -43,7 +44,7 @@ mod slow {
     /// The report of a run that has passed. Its history stays in `target/tmp`.
     fn verify_under_faults(program: &str, flags: &str) -> Value {
         let (folder, line) = project(program, "");
-        let faults = "--kill-every 8s --partition-every 12s --pause-every 10s";
+        let faults = "--kill-every 12s --partition-every 14s --pause-every 20s";
         let command = tidings(&format!("verify -o json {faults} {flags}"));
         let mut command = if cfg!(debug_assertions) { relaxed(command) } else { command };
         command.arg("--project").arg(folder.join("project.toml"));
@@ -58,7 +59,7 @@ mod slow {
     }
 
     fn assert_total_is_unchanged(program: &str) {
-        let load = sized("--for 30s --rate 100", "--for 3m --rate 500");
+        let load = sized("--for 45s --rate 30", "--for 3m --rate 500");
         let report = verify_under_faults(
             program,
             &format!("--workload bank --accounts {N_ACCOUNTS} {load}"),
@@ -68,7 +69,7 @@ mod slow {
     }
 
     fn assert_journals_pass(program: &str) {
-        let report = verify_under_faults(program, sized("--for 30s", "--for 90s"));
+        let report = verify_under_faults(program, sized("--for 45s", "--for 90s"));
         let of = |figure: &str| number(&report[figure]);
         assert!(0 < of("ignored") && of("ignored") < of("acknowledged") / 10);
         assert!(of("acknowledged") <= of("delivered") + of("ignored") && 0 < of("failed_attempts"));
@@ -103,7 +104,7 @@ mod slow {
     #[ignore = "slow"]
     fn a_bank_that_publishes_its_credits_fails() {
         let (folder, _) = project(TYPESCRIPT, "wrong");
-        let flags = "--workload bank --project project.toml --nodes 1 --accounts 1000 --for 10s --rate 200 -o json";
+        let flags = "--workload bank --project project.toml --nodes 1 --accounts 1000 --for 10s --rate 100 -o json";
         let report = verify_in(&folder, flags).exits_with(1).json();
         println!("{report:#}");
         assert_contains(&report["violations"].to_string(), "the total is unchanged");

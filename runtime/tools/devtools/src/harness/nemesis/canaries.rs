@@ -3,8 +3,9 @@
 use tidings::api::ForgetRequest;
 use tidings::api::routes::ForgetType;
 use tidings_client::ClientError;
+use tokio::time::{Instant, sleep};
 
-use super::{Nemesis, NodeFailure};
+use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
 use crate::harness::handlers::Handler;
 
 impl Nemesis {
@@ -40,13 +41,24 @@ impl Nemesis {
         for group in with_canary.flat_map(|it| it.service.permissions.consume.keys()) {
             for handler in self.journal.added_handlers(group.as_str()) {
                 let kind = &handler.1;
-                match self.forget_if_awaited(group.as_str(), &handler).await {
+                match self.forget_patiently(group.as_str(), &handler).await {
                     Ok(0) => {}
                     Ok(n_events) => {
                         tell(format!("{group} forgets {kind}, for which {n_events} events wait"))
                     }
                     Err(error) => tell(format!("{group} cannot forget {kind}: {error}")),
                 }
+            }
+        }
+    }
+
+    /// The cluster refuses while a member that the last fault has cut off might still handle the type.
+    async fn forget_patiently(&self, group: &str, handler: &Handler) -> Result<u64, ClientError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            match self.forget_if_awaited(group, handler).await {
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                result => return result,
             }
         }
     }
