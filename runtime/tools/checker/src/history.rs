@@ -107,6 +107,9 @@ pub enum HistoryEvent {
     },
     /// A group passed over an event, because it has no handler for its type.
     Ignored { group: u32, topic: u32, offset: u64 },
+    /// A version of a client has no handler for these events. A client never gets such an event, so each of them
+    /// counts as ignored unless a handler has started it.
+    Ignorable { group: u32, events: Vec<Event> },
     /// A worker ended, with every handler that it was running.
     WorkerGone { group: u32, node: u32, worker: u64 },
     /// An outcome of a group was committed: these events are never delivered to it again.

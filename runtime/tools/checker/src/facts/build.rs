@@ -311,6 +311,7 @@ impl<'a> Builder<'a> {
         for (idx, topic) in topics.iter_mut().enumerate() {
             link_keys(idx, topic, sent);
         }
+        self.infer_ignored();
         self.give_up();
         self.facts
     }

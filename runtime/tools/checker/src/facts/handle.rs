@@ -227,6 +227,27 @@ impl Builder<'_> {
         }
     }
 
+    /// Nothing says when an ignorable event was passed over, so it never holds up another event.
+    pub(crate) fn infer_ignored(&mut self) {
+        for line in self.facts.lines {
+            let HistoryEvent::Ignorable { group, events } = &line.seen else { continue };
+            for event in events {
+                let found = self.facts_of_event(*group, *event);
+                if let Some(unhandled) = found.filter(|it| it.last.or(it.dead_letter).is_none()) {
+                    unhandled.is_ignored = true;
+                    (unhandled.done, unhandled.done_in_force) = (Some(0), Some(0));
+                }
+            }
+        }
+    }
+
+    fn facts_of_event(&mut self, group: u32, event: u64) -> Option<&mut EventFacts> {
+        let sent = self.facts.sent.get(self.facts.event(event)?)?;
+        let (topic, offset) =
+            (self.number_of(sent.topic), self.facts.offset(sent.topic, sent.place?));
+        self.event_facts(group, topic, offset)
+    }
+
     /// Without an explicit line, an event counts as dead-lettered from the end of its last attempt;
     /// without a listed dead letter, from the attempt that dead-lettered it.
     pub(crate) fn give_up(&mut self) {

@@ -273,3 +273,21 @@ fn a_client_repeats_a_success_in_the_same_epoch_only_if_its_lease_can_have_expir
     repeated(true, 100).breaks(&[I10, I13]);
     repeated(false, 3_000).breaks(&[I10, I13]);
 }
+
+#[test]
+fn only_an_ignorable_event_that_nobody_has_started_may_be_overtaken() {
+    let overtaken = |events, is_started: bool| {
+        let mut story = begin(|_| {});
+        story.seen.push(HistoryEvent::Ignorable { group: GROUP, events });
+        store(&mut story, FIRST, KEY);
+        store(&mut story, (TOPIC, 1), KEY);
+        if is_started {
+            attempt(&mut story, FIRST, KEY, 1, Again);
+        }
+        attempt(&mut story, (TOPIC, 1), KEY, 1, Done);
+        story
+    };
+    overtaken(vec![event(FIRST)], false).breaks(&[]);
+    overtaken(vec![event(FIRST)], true).breaks(&[I8]);
+    overtaken(Vec::new(), false).breaks(&[I8]);
+}

@@ -238,7 +238,6 @@ impl Inspector {
         if let Some((event, is_whole)) = self.workload.recognise(info) {
             let (node, offset) = (self.node, info.offset);
             self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
-            self.journal.infer_ignored(topic, offset, event);
         }
     }
 

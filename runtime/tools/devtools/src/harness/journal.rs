@@ -25,6 +25,8 @@ use crate::harness::workload::{Workload, number_of};
 
 /// Most worker incarnations in one process.
 const WORKERS_OF_PROCESS: u64 = 1 << 32;
+/// More than the events by which the last batch can exceed the workload.
+const EVENTS_BEYOND_END: u64 = 1_000;
 /// How long the rest of a journal may take after the end of its process.
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -64,9 +66,8 @@ struct Inner {
     handlers: BTreeMap<String, Handlers>,
     /// The services whose programs are clients of the HTTP API.
     client_services: BTreeSet<String>,
-    /// Group and number of the events of these services that the history has as started or ignored.
-    seen_by_clients: BTreeSet<(u32, u64)>,
-    began_us: u64,
+    /// Group and stream of the events that the history has as ignorable.
+    ignorable: BTreeSet<(u32, usize)>,
     /// Handlers that started on the events of each stream.
     n_started_by_stream: BTreeMap<usize, u64>,
     /// Handlers of each service, and how often they started on any event.
@@ -112,8 +113,7 @@ impl Journal {
             in_flight: InFlight::default(),
             handlers: BTreeMap::new(),
             client_services: BTreeSet::new(),
-            seen_by_clients: BTreeSet::new(),
-            began_us: now_us(),
+            ignorable: BTreeSet::new(),
             n_started_by_stream: BTreeMap::new(),
             services: BTreeMap::new(),
             running: BTreeSet::new(),
@@ -168,6 +168,7 @@ impl Journal {
     /// From now on, the handlers of these groups are recorded.
     pub(super) fn set_groups(&self, groups: Vec<String>) {
         self.lock(|inner| inner.names.groups = groups);
+        self.lock(Inner::record_ignorable);
     }
 
     pub(super) fn add_client_service(&self, service: String) {
@@ -182,29 +183,6 @@ impl Journal {
     /// The handlers that only the new version of a service has.
     pub(super) fn added_handlers(&self, service: &str) -> Vec<Handler> {
         self.lock(|inner| inner.handlers.get(service).map(Handlers::added).unwrap_or_default())
-    }
-
-    /// An event was found in the log after the drain. A client never gets an event for which it has no handler, so
-    /// no journal says that the event was ignored, or when.
-    pub(super) fn infer_ignored(&self, topic: u32, offset: u64, event: u64) {
-        self.lock(|inner| {
-            let Some(stream) = inner.workload.streams.get(inner.workload.place(event).0) else {
-                return;
-            };
-            for (group, name) in (1..).zip(&inner.names.groups) {
-                if inner.client_services.contains(name)
-                    && inner
-                        .handlers
-                        .get(name)
-                        .is_some_and(|it| it.may_ignore(&stream.topic, &stream.kind))
-                    && inner.seen_by_clients.insert((group, event))
-                {
-                    inner
-                        .recorder
-                        .record_at(inner.began_us, HistoryEvent::Ignored { group, topic, offset });
-                }
-            }
-        });
     }
 
     pub(super) fn names(&self) -> Names {
@@ -235,6 +213,8 @@ impl Journal {
 
     /// The node is ready, at this HTTP port.
     pub(super) fn ready(&self, node: u32, port: u16) {
+        // It may be the first process of a new version.
+        self.lock(Inner::record_ignorable);
         self.set_address(node, Address { port: Some(port), ..self.address(node) });
     }
 
@@ -364,6 +344,26 @@ impl Inner {
         }
     }
 
+    /// Names the events of the run for which a client has no handler, because no journal will have them.
+    fn record_ignorable(&mut self) {
+        let Self { names, client_services, handlers, workload, ignorable, recorder, .. } = self;
+        for (group, name) in (1..).zip(&names.groups) {
+            let Some(handlers) = handlers.get(name).filter(|_| client_services.contains(name))
+            else {
+                continue;
+            };
+            for (idx, stream) in workload.streams.iter().enumerate() {
+                if handlers.may_ignore(&stream.topic, &stream.kind)
+                    && ignorable.insert((group, idx))
+                {
+                    let all = 0..workload.n_events() + EVENTS_BEYOND_END;
+                    let events = all.filter(|event| workload.place(*event).0 == idx).collect();
+                    recorder.record(HistoryEvent::Ignorable { group, events });
+                }
+            }
+        }
+    }
+
     /// Returns how many events of the ended process may be unsettled, and how many handlers still ran.
     fn end_process(&mut self, node: u32) -> (u64, u64) {
         let n_before = self.running.len();
@@ -415,9 +415,6 @@ impl Inner {
                 self.node(node).n_started += 1;
                 self.in_flight.start(node, (group, topic), offset);
                 let key = self.workload.key(event);
-                if self.client_services.contains(&entry.group) {
-                    self.seen_by_clients.insert((group, event));
-                }
                 let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
                 return self.recorder.record_at(
                     at_us,
