@@ -181,7 +181,7 @@ pub(super) fn kills_of_all_nodes_behind_a_proxy_lose_nothing(language: Language)
     let _processes = it.start(["blue", "green"]);
     for (round, node) in (0..).zip(NODES) {
         kill_during_series(&it, node, round * 200);
-        it.cluster.run(&format!("restart {node}"));
+        it.cluster.run(&format!("revive {node}"));
     }
 }
 
