@@ -7,9 +7,9 @@ use std::time::Duration;
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
+use tidings_types::name::TopicName;
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
-use crate::plan::topic_name;
 use crate::rng::SimRng;
 use crate::workers::HANDLER_TIMEOUT;
 
@@ -36,9 +36,9 @@ pub(crate) enum EventType {
 }
 
 impl EventType {
-    /// This type in the topic with this number.
-    pub(crate) fn filter(self, topic: u32) -> EventFilter {
-        EventFilter::new((&topic_name(topic)).into(), self.name())
+    /// This type in one topic.
+    pub(crate) fn filter(self, topic: &TopicName) -> EventFilter {
+        EventFilter::new(topic.into(), self.name())
     }
 
     /// The types that the new version handles.

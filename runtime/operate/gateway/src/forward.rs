@@ -1,121 +1,32 @@
-//! Which node answers a request: this node, this node once it is up to date, the leader, or the node of a lease.
+//! Carries a request to another node, and its response back.
 //!
 //! A request for another node goes over the link between the nodes, which needs no token and no table
 //! of HTTP addresses. That node never sends it on.
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
-use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
-use tidings_node::error::CommandError;
-use tidings_node::http_consumers::{LeaseError, LeaseId};
+use tidings_node::handle::NodeHandle;
 use tidings_node::lifecycle::instance::Secret;
 use tidings_types::codec::{decode, encode};
 use tidings_types::id::NodeId;
 
-use crate::api::Api;
 use crate::caller::Caller;
 use crate::error_codes;
-use crate::limits::{COMMAND_BYTES_MAX, FORWARDED_BYTES_MAX};
-use crate::params::PathParams;
+use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;
-
-/// The node that answers the requests of a route.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AnsweredBy {
-    /// The node that gets the request.
-    AnyNode,
-    /// The node that gets the request, once it has applied everything that was committed before.
-    UpToDateNode,
-    /// The leader, which alone knows which events are being delivered.
-    Leader,
-    /// The node that has granted the lease in the path.
-    NodeOfLease,
-}
-
-impl AnsweredBy {
-    pub(crate) fn wrap(self, methods: MethodRouter<Api>, api: &Api) -> MethodRouter<Api> {
-        match self {
-            Self::AnyNode => methods,
-            Self::UpToDateNode => methods.route_layer(from_fn_with_state(api.clone(), catch_up)),
-            Self::Leader => methods.route_layer(from_fn_with_state(api.clone(), ask_leader)),
-            Self::NodeOfLease => {
-                methods.route_layer(from_fn_with_state(api.clone(), ask_node_of_lease))
-            }
-        }
-    }
-}
-
-async fn catch_up(
-    State(api): State<Api>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    api.handle().catch_up().await?;
-    Ok(next.run(request).await)
-}
 
 /// Marks a request that another node has sent to this node.
 #[derive(Clone, Copy)]
-struct IsForwarded;
-
-async fn ask_leader(
-    State(api): State<Api>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    if api.handle().is_leader() {
-        // A leader that was suspended may have been replaced, and finds out here.
-        api.handle().catch_up().await?;
-        if api.handle().is_leader() {
-            return Ok(next.run(request).await);
-        }
-    }
-    if request.extensions().get::<IsForwarded>().is_some() {
-        let detail = "leadership has just changed; nothing was done";
-        return Err(Problem::new(error_codes::NOT_PROPOSED, detail));
-    }
-    let (parts, body) = request.into_parts();
-    let body = api.read_body(&Caller::of(&parts.extensions), body, COMMAND_BYTES_MAX).await?;
-    match api.handle().forward_http(join(&RequestHead::new(&parts), &body.bytes)).await? {
-        // This node has become the leader.
-        None => Ok(next.run(Request::from_parts(parts, body.bytes.clone().into())).await),
-        Some(response) => read_response(response),
-    }
-}
-
-async fn ask_node_of_lease(
-    State(api): State<Api>,
-    PathParams(lease): PathParams<String>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    let lease @ LeaseId { node, .. } = lease.parse()?;
-    if node == api.handle().id() || request.extensions().get::<IsForwarded>().is_some() {
-        return Ok(next.run(request).await);
-    }
-    let (parts, body) = request.into_parts();
-    let body = api.read_body(&Caller::of(&parts.extensions), body, COMMAND_BYTES_MAX).await?;
-    match api.handle().forward_http_to(node, join(&RequestHead::new(&parts), &body.bytes)).await {
-        Err(CommandError::NotProposed) => {
-            if api.leases().has_lost_node(&lease).await {
-                return Err(LeaseError::Ended.into());
-            }
-            let detail = format!("{node}, which has granted the lease, cannot be reached");
-            Err(Problem::new(error_codes::NOT_PROPOSED, detail))
-        }
-        response => read_response(response?),
-    }
-}
+pub(crate) struct IsForwarded;
 
 /// The head of a request whose handler may send it to the node that hosts its client.
 pub(crate) struct Forwardable(RequestHead);
@@ -135,17 +46,21 @@ impl Forwardable {
     /// `None` if that node cannot be reached, or is unavailable.
     pub(crate) async fn send(
         &self,
-        api: &Api,
+        node: &NodeHandle,
         to: NodeId,
         body: &impl Serialize,
     ) -> Option<Response> {
         let request = join(&self.0, &serde_json::to_vec(body).expect("it was read from JSON"));
-        let response = read_response(api.handle().forward_http_to(to, request).await.ok()?).ok()?;
+        let response = read_response(node.forward_http_to(to, request).await.ok()?).ok()?;
         (response.status() != StatusCode::SERVICE_UNAVAILABLE).then_some(response)
     }
 }
 
-fn read_response(response: Bytes) -> Result<Response, Problem> {
+pub(crate) fn write_request(parts: &Parts, body: &[u8]) -> Bytes {
+    join(&RequestHead::new(parts), body)
+}
+
+pub(crate) fn read_response(response: Bytes) -> Result<Response, Problem> {
     let read = split::<ResponseHead>(response).and_then(|(head, body)| head.response(body));
     let detail = "the response of the other node is invalid";
     read.ok_or_else(|| Problem::new(error_codes::COMMAND_UNKNOWN, detail))

@@ -37,9 +37,11 @@ mod live;
 
 mod ui;
 
+mod forward;
+
 mod api;
 
-mod forward;
+mod answered_by;
 
 mod routes;
 

@@ -10,13 +10,13 @@ use axum::routing::on;
 use tidings_api::routes::{self, Route};
 use tidings_api::{Endpoint, Permission};
 
+use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
     groups, leases, probes, publish, reports, scheduled, schemas, services, state, test_mode,
     topics,
 };
 use crate::error_codes;
-use crate::forward::AnsweredBy;
 use crate::params::PathParams;
 use crate::problem::Problem;
 

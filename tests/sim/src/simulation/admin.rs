@@ -54,7 +54,9 @@ impl Admin {
                 types: DeclaredTypes::Add(
                     reads
                         .iter()
-                        .flat_map(|&topic| EventType::DECLARED.map(|it| it.filter(topic)))
+                        .flat_map(|&topic| {
+                            EventType::DECLARED.map(|it| it.filter(&topic_name(topic)))
+                        })
                         .collect(),
                 ),
             }

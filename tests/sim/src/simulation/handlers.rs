@@ -8,6 +8,7 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::Command;
 
 use crate::payload;
+use crate::plan::topic_name;
 use crate::simulation::admin::AdminRequest;
 use crate::simulation::{MS, Simulation};
 use crate::workers::{HANDLER_TIMEOUT, HandlerEnding};
@@ -52,8 +53,9 @@ impl Simulation {
         for group in self.admin.groups().to_vec() {
             if self.versions(group).all(|it| it == Version::Old) && self.forgetting.insert(group) {
                 self.stats.forgotten_types += 1;
-                let filters =
-                    (0..self.plan.n_topics).map(|it| EventType::Added.filter(it)).collect();
+                let filters = (0..self.plan.n_topics)
+                    .map(|it| EventType::Added.filter(&topic_name(it)))
+                    .collect();
                 self.admin.request(AdminRequest::Command(Command::ForgetType {
                     group,
                     filters,

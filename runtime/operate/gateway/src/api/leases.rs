@@ -30,7 +30,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
         body.wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
         for &host in hosts {
-            if let Some(response) = request.send(&api, host, &body).await {
+            if let Some(response) = request.send(api.handle(), host, &body).await {
                 return untyped(response);
             }
         }
@@ -56,7 +56,7 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
     for host in api.leases().stop_client(client, body.state).await? {
         if let Some(request) = &forwardable {
             // The instances of a host that cannot be reached end anyway.
-            request.send(&api, host, &body).await;
+            request.send(api.handle(), host, &body).await;
         }
     }
     ok(&Empty {})
