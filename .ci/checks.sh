@@ -34,7 +34,7 @@ loom() {
 # Checks the types and the format of the Python library, and of the programs that use it.
 lint_python() (
     cd runtime/sdk/python || return
-    programs=(../../../{services/welcome-python,tests/accept/languages})
+    programs=(../../../{services/welcome-python,tests/accept/languages,tests/accept/verify/bank})
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )

@@ -10,7 +10,7 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{EncodedEvent, PublishError, Publisher, topic_name};
 use crate::codec::{DecodeError, Json};
@@ -25,10 +25,10 @@ const SUBSCRIBE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// ```
 /// # use tidings::prelude::*;
 /// #[derive(Event, Serialize, Deserialize)]
-/// #[event(topic = "seats", type = "seat.requested.v1", key = seat)]
-/// struct SeatRequested { seat: u32 }
+/// #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+/// struct RoomRequested { room: u32 }
 ///
-/// impl Request for SeatRequested {
+/// impl Request for RoomRequested {
 ///     type Reply = bool;
 /// }
 /// ```
@@ -141,11 +141,11 @@ impl Publisher {
     /// ```no_run
     /// # use tidings::prelude::*;
     /// # #[derive(Event, Serialize, Deserialize)]
-    /// # #[event(topic = "seats", type = "seat.requested.v1", key = seat)]
-    /// # struct SeatRequested { seat: u32 }
-    /// # impl Request for SeatRequested { type Reply = bool; }
+    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+    /// # struct RoomRequested { room: u32 }
+    /// # impl Request for RoomRequested { type Reply = bool; }
     /// # async fn example(publisher: Publisher) -> Result<(), AskError> {
-    /// let request = SeatRequested { seat: 7 }.with_id("click-81");
+    /// let request = RoomRequested { room: 7 }.with_id("click-81");
     /// let is_booked = publisher.ask("booking", &request, 2.secs()).await?;
     /// # Ok(())
     /// # }
@@ -209,13 +209,13 @@ impl Publisher {
         topic: &TopicName,
     ) -> Result<Option<GroupName>, PublishError> {
         let Ok(service) = GroupName::new(service) else { return Ok(None) };
-        let began = Instant::now();
+        let began = self.handle.now();
         loop {
             let group = self.handle.group_of(&service);
             match self.handle.is_subscribed(&group, topic).await {
                 Ok(true) => return Ok(Some(group)),
-                Ok(false) if SUBSCRIBE_WAIT_MAX <= began.elapsed() => return Ok(None),
-                Err(_) if PUBLISH_TIMEOUT <= began.elapsed() => {
+                Ok(false) if SUBSCRIBE_WAIT_MAX <= self.handle.now() - began => return Ok(None),
+                Err(_) if PUBLISH_TIMEOUT <= self.handle.now() - began => {
                     return Err(NodeError::Unavailable.into());
                 }
                 _ => sleep(SUBSCRIBE_CHECK_INTERVAL).await,
