@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, now_us, parse};
+use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, parse};
 use tidings_checker::history::{HandlerOutcome, HistoryEvent};
 use tidings_checker::program::{GroupSummary, ProgramSummary};
 use tidings_types::name::service_of;
@@ -27,6 +27,7 @@ use crate::harness::workload::{Workload, number_of};
 const WORKERS_OF_PROCESS: u64 = 1 << 32;
 /// More than the events by which the last batch can exceed the workload.
 const EVENTS_BEYOND_END: u64 = 1_000;
+const LINE_EVENTS_MAX: usize = 10_000;
 /// How long the rest of a journal may take after the end of its process.
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -357,8 +358,11 @@ impl Inner {
                     && ignorable.insert((group, idx))
                 {
                     let all = 0..workload.n_events() + EVENTS_BEYOND_END;
-                    let events = all.filter(|event| workload.place(*event).0 == idx).collect();
-                    recorder.record(HistoryEvent::Ignorable { group, events });
+                    let events: Vec<_> =
+                        all.filter(|event| workload.place(*event).0 == idx).collect();
+                    for part in events.chunks(LINE_EVENTS_MAX) {
+                        recorder.record(HistoryEvent::Ignorable { group, events: part.to_vec() });
+                    }
                 }
             }
         }
@@ -459,6 +463,7 @@ mod tests {
     use std::io::Write;
 
     use crate::harness::workload::Stream;
+    use tidings_admin::handler_journal::now_us;
     use tidings_checker::history::jsonl;
 
     use super::*;
