@@ -25,6 +25,8 @@ pub struct LeaseRequest {
     pub types: BTreeSet<String>,
     pub client: Option<ClientRequest>,
     pub plan: Option<PlanRequest>,
+    /// Operators see it until a request comes without it.
+    pub crash: Option<CrashRequest>,
     /// The most events in the lease. The default is 1.
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 256))]
     pub max_events: Option<u64>,
@@ -55,6 +57,17 @@ pub struct ClientRequest {
     /// The instance is ready once it has asked for events of all these groups.
     #[serde(default, deserialize_with = "null_as_default")]
     pub groups: BTreeSet<String>,
+}
+
+/// A part of a service that keeps crashing, such as its connection to a database or a background task.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CrashRequest {
+    pub reason: String,
+    /// Whether the service can handle no events. The request then returns at once, and the instance is not ready.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub is_down: bool,
 }
 
 /// A step of a client's graceful stop.

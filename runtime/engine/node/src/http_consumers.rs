@@ -22,7 +22,7 @@ mod service_task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidings_api::ClientState;
+use tidings_api::{ClientState, CrashRequest};
 use tidings_link::instances::Secret;
 use tidings_state_machine::StateMachine;
 use tidings_types::id::NodeId;
@@ -79,7 +79,7 @@ impl Leases {
     /// No event was leased.
     pub async fn lease(
         &self,
-        consumer: &Consumer,
+        (consumer, crash): (&Consumer, Option<&CrashRequest>),
         (terms, hosting): (LeaseTerms, Hosting),
         holder: Option<&Secret>,
     ) -> Result<Grant, LeaseError> {
@@ -90,7 +90,12 @@ impl Leases {
         while !self.node.shared.is_draining() {
             let terms =
                 LeaseTerms { wait: until.saturating_duration_since(Instant::now()), ..terms };
-            let request = |reply| Request::Lease { terms, holder: holder.cloned(), reply };
+            let request = |reply| Request::Lease {
+                terms,
+                crash: crash.cloned(),
+                holder: holder.cloned(),
+                reply,
+            };
             let asked = ask((self.queue_of(consumer, hosting), group), request);
             // Only a consumer that cannot join its group needs longer.
             match timeout_at(until + CALL_TIMEOUT, asked)

@@ -196,7 +196,7 @@ impl<'a> LeaseTable<'a> {
         self.workers.into_values().for_each(|worker| worker.stop(self.member.instance));
     }
 
-    fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
+    pub(super) fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
         Grant { instance: self.member.instance.id(), is_catching_up: self.is_catching_up, lease }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tidings_api::ClientState;
+use tidings_api::{ClientState, CrashRequest};
 use tidings_core::worker_batches::Delivery;
 use tidings_link::instances::Secret;
 use tidings_types::id::{NodeId, WorkerId};
@@ -173,7 +173,7 @@ pub(super) type Holder = Option<Secret>;
 /// A request to the task of a consumer.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lease { terms: LeaseTerms, holder: Holder, reply: Reply<Grant> },
+    Lease { terms: LeaseTerms, crash: Option<CrashRequest>, holder: Holder, reply: Reply<Grant> },
     Find { number: u64, reply: Reply<Arc<Lease>> },
     Report { number: u64, outcomes: Vec<EventOutcome>, holder: Holder, reply: Reply<LeaseState> },
     Stop(ClientState),

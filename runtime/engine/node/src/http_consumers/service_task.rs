@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tidings_api::ClientState;
+use tidings_api::{ClientState, CrashRequest};
 use tidings_core::supervision::Strategy;
 use tidings_core::{Input, member};
 use tidings_types::id::{GroupId, TopicId, WorkerId};
+use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::Offset;
 use tokio::sync::mpsc::{Receiver, unbounded_channel};
@@ -54,10 +55,7 @@ pub(super) async fn run(
         .registry
         .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
     if let Some((group, first)) = join((node, hosted), consumer, requests).await {
-        instance.shared.registry.change(name, |status| {
-            (status.group, status.reason) = (Some(group), None);
-            status.set_started(instance.now());
-        });
+        instance.shared.registry.change(name, |status| status.group = Some(group));
         let member = Membership { node, instance, consumer, group, task };
         serve((&member, hosted), is_restarted, (first, requests)).await;
     }
@@ -76,12 +74,12 @@ async fn join(
         && !hosted.has_ended()
     {
         let Ok(request) = timeout(CHECK_INTERVAL, requests.recv()).await else { continue };
-        let Request::Lease { terms, holder, reply } = request? else { return None };
+        let Request::Lease { terms, crash, holder, reply } = request? else { return None };
         if reply.is_closed() {
             continue;
         }
         match joining::join(node, instance, consumer).await {
-            Ok(group) => return Some((group, Request::Lease { terms, holder, reply })),
+            Ok(group) => return Some((group, Request::Lease { terms, crash, holder, reply })),
             Err(error) => {
                 instance
                     .shared
@@ -187,7 +185,14 @@ impl Service<'_> {
     /// A reply fails only if its client has disconnected.
     fn take(&mut self, request: Request, now: Duration) {
         match request {
-            Request::Lease { terms, holder, reply } => self.table.wait((reply, holder), terms, now),
+            Request::Lease { terms, crash, holder, reply } => {
+                self.show_health(crash.as_ref(), now);
+                if crash.is_some_and(|crash| crash.is_down) {
+                    let _ = reply.send(Ok(self.table.answer(None)));
+                } else {
+                    self.table.wait((reply, holder), terms, now);
+                }
+            }
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
             Request::Report { number, outcomes, holder, reply } => {
                 self.hosted.reported_at.send_replace(now);
@@ -199,6 +204,20 @@ impl Service<'_> {
                 self.member.instance.shared.is_draining.store(true, Ordering::Relaxed);
             }
         }
+    }
+
+    /// The client supervises its own resources and tasks, and operators see them like the children of a supervisor.
+    fn show_health(&self, crash: Option<&CrashRequest>, now: Duration) {
+        let Membership { instance, consumer, .. } = self.member;
+        let state = match crash {
+            _ if self.stop.is_some() => ServiceState::Draining,
+            Some(CrashRequest { is_down: true, .. }) => ServiceState::Restarting,
+            _ => ServiceState::Running,
+        };
+        instance.shared.registry.change(&consumer.group, |status| {
+            status.set_state(state, now);
+            status.reason = crash.map(|crash| cut_message(&crash.reason).to_owned());
+        });
     }
 
     /// The leader delivers nothing more, and the instance leaves the group once its outcomes are committed.

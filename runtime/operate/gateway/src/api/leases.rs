@@ -2,7 +2,9 @@
 
 use axum::http::header::USER_AGENT;
 use tidings_api::routes::{self, StopClient};
-use tidings_api::{Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo, LeasedStateInfo};
+use tidings_api::{
+    CrashRequest, Empty, EventInfo, GivenUpInfo, LeaseInfo, LeasedEventInfo, LeasedStateInfo,
+};
 use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
 use tidings_types::layout::row::Row;
 use tidings_types::seam::millis;
@@ -26,7 +28,8 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     let check = || Ok((consumer(name, &body, (&caller, &user_agent))?, terms(&body)?));
     let (consumer, terms) = caller.parse(api.handle(), memory.bytes.len(), check).await?;
     let hosting = if forwardable.is_some() { Hosting::AnyNode } else { Hosting::ThisNode };
-    let mut granted = wait((&api, &caller), &consumer, (terms, hosting)).await?;
+    let mut granted =
+        wait((&api, &caller), (&consumer, body.crash.as_ref()), (terms, hosting)).await?;
     if let (Err(LeaseError::HostedBy(hosts)), Some(request)) = (&granted, forwardable) {
         body.wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
         for &host in hosts {
@@ -34,7 +37,9 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
                 return untyped(response);
             }
         }
-        granted = wait((&api, &caller), &consumer, (terms, Hosting::ThisNode)).await?;
+        granted =
+            wait((&api, &caller), (&consumer, body.crash.as_ref()), (terms, Hosting::ThisNode))
+                .await?;
     }
     let Grant { instance, is_catching_up, lease } = granted?;
     let events = lease.iter().flat_map(|lease| &lease.events);
@@ -65,7 +70,7 @@ pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<E
 /// Waits for a lease, unless the caller loses its permission meanwhile.
 async fn wait(
     (api, caller): (&Api, &Caller),
-    consumer: &Consumer,
+    (consumer, crash): (&Consumer, Option<&CrashRequest>),
     terms: (LeaseTerms, Hosting),
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
@@ -79,7 +84,7 @@ async fn wait(
     };
     let granted = tokio::select! {
         biased;
-        granted = api.leases().lease(consumer, terms, caller.secret()) => granted,
+        granted = api.leases().lease((consumer, crash), terms, caller.secret()) => granted,
         problem = refusal, if caller.secret().is_some() => return Err(problem),
     };
     // The credential or the topics of the group may have changed since the last check.

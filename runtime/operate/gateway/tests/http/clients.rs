@@ -251,6 +251,21 @@ fn a_plan_chooses_the_start_the_attempts_and_a_reaction_to_dead_letters() {
     assert_eq!(node.get("/v1/topics/alarms/events").json()["next"], 1);
 }
 
+#[test]
+fn a_client_whose_database_is_down_is_a_problem_and_gets_no_events() {
+    let node = served();
+    publish(&node, &["ann"]);
+    let mut client = Client::new(&node, "a", json!({"workers": 1}));
+    client.1["crash"] = json!({"reason": "pool: connection refused", "is_down": true});
+    wait_for(&node, "/v1/status", |status| {
+        assert_eq!(client.ask()["events"], json!([]));
+        status["problems"].to_string().contains("pool: connection refused")
+    });
+    client.1["crash"].take();
+    assert_eq!(column(&client.lease(), "attempt"), json!([1]));
+    wait_for(&node, "/v1/instances", |all| all[0]["state"] == "ready");
+}
+
 /// With one attempt, any failed attempt would make a dead letter.
 #[test]
 #[ignore = "takes seconds"]

@@ -141,6 +141,7 @@ impl Consumer<'_> {
             types: types.iter().cloned().collect(),
             client: Some(self.identity.clone()),
             plan: None,
+            crash: None,
             max_events: None,
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
