@@ -1,5 +1,6 @@
-//! The headers of an event: pairs of names and values. An [`Origin`] or a [`ReplyAddress`], and the name of the
-//! publisher, can precede them.
+//! The headers of an event: pairs of names and values.
+//!
+//! An [`Origin`] or a [`ReplyAddress`], and the name of the publisher, can precede them.
 //!
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
@@ -14,7 +15,7 @@
 use bytes::{Buf, BufMut};
 
 use super::byte_reader::Malformed;
-use super::records::Event;
+use super::records::{Event, REPLY_ADDRESS_MARK};
 use crate::event::BadEvent;
 use crate::limits::HEADERS_BYTES_MAX;
 use crate::name::GroupName;
@@ -60,9 +61,6 @@ impl Origin {
         Some((Self { position, session: origin.get_u64_le(), fence: origin.get_u64_le() }, rest))
     }
 }
-
-/// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
-pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
 
 /// Makes an event a request. It is no header, so an event that is read and published again is no request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

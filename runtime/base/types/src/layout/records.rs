@@ -20,7 +20,6 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::byte_reader::{ByteReader, Malformed};
-use super::headers::REPLY_ADDRESS_MARK;
 use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::NewEvent;
@@ -40,6 +39,9 @@ pub const FLAG_SCHEDULED: u8 = 2;
 pub const FLAG_REQUESTS: u8 = 4;
 /// Flag: the section is a [reply](super::reply), and nothing is appended to its topic.
 pub const FLAG_REPLY: u8 = 8;
+
+/// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
+pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
 
 /// Encodes events into one section without intermediate copies.
 #[derive(Debug)]
