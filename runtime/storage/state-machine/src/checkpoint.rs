@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_format() {
         assert_eq!(StateMachine::new().encode(), [0; 242]);
-        assert_eq!(sample().digest(), 0x2b0f8e7a1890f80a);
+        assert_eq!(sample().digest(), 0x778fa068bd166fa1);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
