@@ -173,6 +173,15 @@ impl Group {
         subscriptions.collect()
     }
 
+    /// Whether one of its patterns matches a topic that it does not read at present.
+    pub(crate) fn misses(&self, topic: TopicId, topics: &Topics) -> bool {
+        let name = topics
+            .get(topic)
+            .filter(|_| !self.subscriptions.contains_key(&topic))
+            .map(|it| &it.name);
+        name.is_some_and(|name| self.filters.patterns().iter().any(|it| it.matches(name)))
+    }
+
     /// The unsettled events of a topic below `end`.
     pub(crate) fn unsettled(&self, topic: TopicId, end: Offset) -> Vec<AckRange> {
         self.subscriptions.get(&topic).map_or_else(Vec::new, |found| found.cursor().gaps(end))

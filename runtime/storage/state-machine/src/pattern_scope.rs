@@ -23,7 +23,7 @@ pub struct PatternScopeView {
     pub allowed: Vec<TopicPattern>,
     /// The allowed topics that the group does not read, because of a limit or a share of subscriptions.
     pub n_without_room: usize,
-    /// The matching topics that it does not read, because only some of the credentials allow them.
+    /// The matching topics that it does not read, because only some of its credentials or members may read them.
     pub n_disputed: usize,
 }
 
@@ -70,7 +70,16 @@ impl StateMachine {
             (self.credentials_of(group), self.scope_of(group).unwrap_or_default());
         let of_each =
             credentials.values().map(|&it| PatternScope::new(&group.name, &group.filters, [it]));
-        let wanted: BTreeSet<_> = of_each.flat_map(|scope| unread(&scope)).collect();
+        // Nodes and the clients of operators need no credential.
+        let needs_none =
+            |&member: &_| self.instance(member).is_none_or(|it| it.credential.is_none());
+        let unlimited = group
+            .members
+            .keys()
+            .any(needs_none)
+            .then(|| PatternScope::new(&group.name, &group.filters, []));
+        let wanted: BTreeSet<_> =
+            of_each.chain(unlimited).flat_map(|scope| unread(&scope)).collect();
         let without_room = unread(&scope);
         Some(PatternScopeView {
             credentials: credentials.into_keys().cloned().collect(),

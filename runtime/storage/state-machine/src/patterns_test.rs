@@ -197,6 +197,34 @@ fn a_pattern_from_now_skips_only_the_history_of_older_topics() {
 }
 
 #[test]
+fn a_pattern_from_now_skips_nothing_that_the_group_is_owed() {
+    let mut cluster = Cluster::default();
+    cluster.allow("team", "ab*");
+    cluster.declare_from("team", "aa*", GroupStart::Now).unwrap();
+    cluster.publish("aa");
+    cluster.declare_from("team", "ab*", GroupStart::Now).unwrap();
+    cluster.allow("team", "*");
+    assert_eq!(cluster.lags(), ["aa:1"], "a second pattern has come");
+    cluster
+        .run(Command::ForgetType { group: GROUP, filters: filters("aa*", ["*"]), n_unsettled: 0 })
+        .unwrap();
+    cluster.declare_from("team", "aa*", GroupStart::Now).unwrap();
+    assert_eq!(cluster.lags(), ["aa:1"], "the pattern has returned");
+}
+
+#[test]
+fn the_backlog_of_a_forbidden_topic_is_not_removed_in_silence() {
+    let mut cluster = Cluster::default();
+    cluster.allow("team", "*");
+    cluster.declare("team", "*").unwrap();
+    cluster.publish("b");
+    cluster.allow("team", "a*");
+    let before = cluster.0.losses.clone();
+    cluster.remove("b").unwrap();
+    assert_ne!(cluster.0.losses, before);
+}
+
+#[test]
 fn a_later_topic_locks_out_neither_of_two_credentials() {
     let mut cluster = Cluster::default();
     for (credential, allowed) in [("wide", "*"), ("narrow", "a*")] {

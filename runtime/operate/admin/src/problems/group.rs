@@ -298,6 +298,12 @@ impl GroupProblems<'_> {
                  share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
                 count(scope.topics_without_room, "topic", "topics")
             )
+        } else if 0 < scope.topics_disputed && scope.credentials.len() < 2 {
+            format!(
+                "A credential that has started the service keeps it from {}. Allow that credential these topics, or \
+                 take the group from it and restart the service.",
+                count(scope.topics_disputed, "topic", "topics")
+            )
         } else if 0 < scope.topics_disputed {
             format!(
                 "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the group \

@@ -292,7 +292,12 @@ fn create_group(
     patterns::note_credential(state, group, credential);
     let found = group_mut(&mut state.groups, group).expect("known or just made");
     if start == GroupStart::Now && !filters.patterns().is_subset(&found.filters.patterns()) {
-        found.last_old_topic = state.topics.last_id();
+        // An earlier pattern is still owed the history of its later topics.
+        let matched = found.filters.patterns().into_iter().flat_map(|it| state.topics.matching(it));
+        let later = matched.filter(|&(topic, _)| found.last_old_topic < topic);
+        if later.map(|(topic, _)| topic).all(|topic| found.subscriptions.contains_key(&topic)) {
+            found.last_old_topic = state.topics.last_id();
+        }
     }
     let has_changed = known.is_none() || *found.filters != filters;
     found.filters = Arc::new(filters);
@@ -314,12 +319,15 @@ fn subscribe(
             effects.push(Effect::TopicCreated { topic, name });
             topic
         });
+        let found = group_mut(&mut state.groups, group).expect("known or just made");
+        let was_left = found.left_topics.contains_key(&topic);
+        // A pattern that returns continues at its old position.
+        let is_return = start == GroupStart::Now && was_left && found.misses(topic, &state.topics);
+        let start = if is_return { GroupStart::Earliest } else { start };
         let floor = state.topics.get(topic).map_or(Offset::ZERO, |topic| match start {
             GroupStart::Earliest | GroupStart::Replay | GroupStart::Beginning => topic.start,
             GroupStart::Now => topic.end,
         });
-        let found = group_mut(&mut state.groups, group).expect("known or just made");
-        let was_left = found.left_topics.contains_key(&topic);
         let is_new = !found.subscriptions.contains_key(&topic);
         let n_skipped = if is_new { found.subscribe(topic, floor) } else { 0 };
         has_changed |= is_new;

@@ -35,7 +35,14 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
             cause: LossCause::TypeForgotten,
             n_events: n_unsettled,
         }],
-        Command::RemoveTopic { topic } => Vec::from_iter(scheduled(state, topic)),
+        Command::RemoveTopic { topic } => {
+            let place = (topic, state.topics.end(topic));
+            let left = state
+                .groups
+                .values()
+                .filter_map(|it| unsettled(state, it, place, LossCause::Unsubscribed));
+            left.chain(scheduled(state, topic)).collect()
+        }
         _ => Vec::new(),
     };
     losses.retain(|loss| 0 < loss.n_events);
@@ -80,8 +87,11 @@ fn unsettled(
     cause: LossCause,
 ) -> Option<Loss> {
     let found = state.topics.get(topic).filter(|it| it.name.source() == TopicSource::Publishers)?;
-    let n_events =
-        group.unsettled(topic, end.min(found.end)).iter().map(|range| u64::from(range.len)).sum();
+    // A credential may keep the group from a topic of its patterns for a while.
+    let left = group.left_topics.get(&topic).filter(|_| group.misses(topic, &state.topics));
+    let end = end.min(found.end);
+    let gaps = left.map_or_else(|| group.unsettled(topic, end), |cursor| cursor.gaps(end));
+    let n_events = gaps.iter().map(|range| u64::from(range.len)).sum();
     Some(Loss { group: Some(group.name.clone()), source: found.name.to_string(), cause, n_events })
 }
 

@@ -61,9 +61,11 @@ fn check_newcomer(
     group: &Group,
     (credential, permissions): (&CredentialName, &Permissions),
 ) -> Result<(), Forbidden> {
-    let is_heir = group.members.is_empty() && state.credentials_of(group).is_empty();
+    let credentials = state.credentials_of(group);
+    let may_narrow = credentials.contains_key(credential)
+        || (group.members.is_empty() && credentials.is_empty());
     let kept =
-        group.subscriptions.keys().filter(|it| !is_heir || !group.matched_topics.contains(it));
+        group.subscriptions.keys().filter(|it| !may_narrow || !group.matched_topics.contains(it));
     let mut names = kept.filter_map(|&topic| state.topic_name(topic));
     names.find(|it| !permissions.may_consume(&group.name, it)).map_or(Ok(()), |topic| {
         let group = service_of(group.name.as_str()).0.to_owned();
