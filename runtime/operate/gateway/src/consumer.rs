@@ -54,6 +54,11 @@ pub(crate) fn consumer(
         name.timer_topic()
             .map_err(|error| wrong(format!("the group cannot have timers: {error}")))?;
     }
+    if plan.workers.is_some() && client.id.is_none() {
+        return Err(wrong(
+            "plan.workers needs client.id, by which the node tells which process has crashed",
+        ));
+    }
     let group = match client.id {
         _ if !plan.is_broadcast => name,
         // The group follows its client from node to node, as it would follow a data directory.

@@ -63,6 +63,8 @@ pub const PAGE_KEYS_MAX: usize = 1_000;
 pub const LEASE_EVENTS: RangeInclusive<u64> = 1..=256;
 /// How long a request for a lease waits at another node. That node cannot see whether the client is still connected.
 pub const FORWARDED_WAIT_MS: u64 = 2_000;
+/// Each worker that a waiting request needs counts as this many bytes of its credential's requests.
+pub const WORKER_BYTES: usize = 512;
 /// The longest wait of a batch, as for Rust services.
 pub const BATCH_WAIT_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The back-offs in a plan: at most a year.

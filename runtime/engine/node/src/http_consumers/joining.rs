@@ -7,8 +7,8 @@ use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::INSTANCE_SILENT_MAX;
-use tidings_types::name::{CredentialName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -19,6 +19,8 @@ use crate::lifecycle::hosted_instance::{ClientIdentity, HostedInstance};
 
 /// After this time, a service that has stopped has usually left its group.
 const LEAVE_DELAY: Duration = Duration::from_secs(1);
+/// How long the group of a broadcast service waits for a client that has gone without a word.
+const OWN_GROUP_KEPT: Duration = Duration::from_secs(600);
 
 /// The nodes that host an instance of a client, as far as this node knows. The oldest instance comes first.
 pub(super) async fn hosts(
@@ -123,12 +125,21 @@ pub(super) async fn leave_idle(node: &NodeHandle, instance: &NodeHandle, group: 
     }
 }
 
-/// Deletes the group of a broadcast service. A client that has not stopped may have moved to another node; the group
-/// then has a member, and stays. If this node ends first, the group expires like every idle group.
-pub(super) async fn remove_own_group(node: NodeHandle, group: GroupId, has_stopped: bool) {
-    for delay in has_stopped.then_some(LEAVE_DELAY).into_iter().chain([INSTANCE_SILENT_MAX]) {
-        sleep(delay).await;
-        if node.commands.run(Command::RemoveGroup { group }).await.is_ok() {
+/// Deletes the group of a broadcast service. A client that has not stopped may return, also at another node, and then
+/// its group stays. If this node ends first, the group expires like every idle group.
+pub(super) async fn remove_own_group(node: NodeHandle, name: GroupName, has_stopped: bool) {
+    for unused_for in has_stopped.then_some(Duration::ZERO).into_iter().chain([OWN_GROUP_KEPT]) {
+        sleep(LEAVE_DELAY + unused_for.mul_f32(1.1)).await;
+        let name = name.clone();
+        let found = async {
+            node.catch_up().await.ok()?;
+            node.read_state(move |state| state.group(&name)).await.ok()?
+        };
+        let Some(group) = found.await else { continue };
+        let is_unused = group
+            .idle_since_ms
+            .is_some_and(|since| millis(unused_for) <= node.cluster_ms().saturating_sub(since));
+        if is_unused && node.commands.run(Command::RemoveGroup { group: group.id }).await.is_ok() {
             return;
         }
     }

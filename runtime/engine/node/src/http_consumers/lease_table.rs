@@ -141,6 +141,10 @@ impl<'a> LeaseTable<'a> {
         Ok(state)
     }
 
+    pub(super) fn extend_leases(&mut self, by: Duration) {
+        self.leases.values_mut().for_each(|lease| lease.expires_at += by);
+    }
+
     /// The open events of the leases that have expired while their client was silent. A client that still reports on
     /// other leases has not crashed: it has lost a response, or has had no time to read it.
     pub(super) fn crash_suspects(&self, reported_at: Duration, now: Duration) -> Vec<PoisonEvent> {
@@ -161,8 +165,11 @@ impl<'a> LeaseTable<'a> {
         for lease in self.leases.values().filter(|lease| lease.expires_at <= now) {
             warn!(%group, instance = %self.member.instance.id(), n_events = lease.open.len(), "a lease has expired");
         }
+        let has_leader = self.member.instance.shared.member_lease.is_valid(now);
         let outcome = |lease: &OpenLease| match plan.workers {
             Some(_) => Outcome::Release,
+            // The reports of a healthy client may have failed.
+            None if !has_leader => Outcome::Release,
             None => Outcome::Timeout(format!(
                 "the lease expired: no report came for {:?}",
                 lease.duration
@@ -202,8 +209,7 @@ impl<'a> LeaseTable<'a> {
 
     /// The client has probably crashed, and the keys of its leases should not wait for long.
     fn disconnected(&mut self, now: Duration) {
-        let Consumer { client, plan, .. } = &**self.member.consumer;
-        if client.id.is_some() && plan.workers.is_some() {
+        if self.member.consumer.plan.workers.is_some() {
             let latest =
                 now + DISCONNECTED_LEASE * self.member.node.shared.timeout_factor.unwrap_or(1);
             self.leases.values_mut().for_each(|it| it.expires_at = it.expires_at.min(latest));

@@ -114,7 +114,9 @@ async fn serve(
     let (mut used_at, mut check_at) = (instance.now(), instance.now());
     let is_idle = loop {
         let now = instance.now();
-        used_at = if inputs.is_empty() && service.table.is_empty() { used_at } else { now };
+        // The requests of a client that drains must not keep it draining for ever.
+        let is_used = !service.table.is_empty() || (!inputs.is_empty() && service.stop.is_none());
+        used_at = if is_used { now } else { used_at };
         service.step(inputs.drain(..), ready.drain(..), now);
         let is_drained = node.shared.is_draining() && service.table.is_empty();
         if is_drained || hosted.has_ended() || service.stop == Some(ClientState::Stopped) {
@@ -122,6 +124,8 @@ async fn serve(
         } else if used_at + LEAVE_AFTER <= now {
             break true;
         } else if check_at <= now {
+            // While this node was suspended, it could read no heartbeat.
+            service.table.extend_leases(now.saturating_sub(check_at + CHECK_INTERVAL));
             check_at = now + CHECK_INTERVAL;
             service.check(now).await;
         }
@@ -139,7 +143,11 @@ async fn serve(
         joining::leave_idle(node, instance, group).await;
     }
     if consumer.plan.is_broadcast {
-        node.core().spawn(joining::remove_own_group(node.clone(), group, service.stop.is_some()));
+        node.core().spawn(joining::remove_own_group(
+            node.clone(),
+            consumer.group.clone(),
+            service.stop.is_some(),
+        ));
     }
 }
 

@@ -8,6 +8,7 @@ use tidings_api::{
 use tidings_node::http_consumers::{Consumer, Grant, Hosting, LeaseError, LeaseTerms, LeasedEvent};
 use tidings_types::layout::row::Row;
 use tidings_types::seam::millis;
+use tidings_types::share::Share;
 use tokio::time::sleep;
 
 use crate::api::{Api, ApiResult, Call, ok, untyped};
@@ -15,7 +16,9 @@ use crate::caller::{Action, Caller};
 use crate::consumer::{client_id, consumer, terms};
 use crate::emit::wants_reply;
 use crate::forward::Forwardable;
-use crate::limits::{COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS};
+use crate::limits::{
+    BODIES_BYTES_MAX, COMMAND_BYTES_MAX, CREDENTIAL_CHECK_INTERVAL, FORWARDED_WAIT_MS, WORKER_BYTES,
+};
 use crate::params::group;
 use crate::problem::Problem;
 
@@ -74,6 +77,12 @@ async fn wait(
     terms: (LeaseTerms, Hosting),
 ) -> Result<Result<Grant, LeaseError>, Problem> {
     let check = || caller.check(api.handle(), Action::Consume(consumer.group.clone(), Vec::new()));
+    let reserve =
+        |name| api.handle().shares().reservation(name, Share::RequestBytes, BODIES_BYTES_MAX);
+    let mut memory = caller.credential().map(reserve);
+    if let Some(memory) = &mut memory {
+        memory.grow(WORKER_BYTES * consumer.plan.workers.unwrap_or(terms.0.n_events_max))?;
+    }
     let refusal = async {
         loop {
             sleep(CREDENTIAL_CHECK_INTERVAL).await;

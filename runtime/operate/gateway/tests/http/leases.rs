@@ -157,6 +157,7 @@ fn bad_requests_change_nothing() {
         (LEASE, r#"{"topics":["users"],"client":{"id":"a b"}}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"plan":{"broadcast":true}}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"plan":{"workers":0}}"#, "T0203"),
+        (LEASE, r#"{"topics":["users"],"plan":{"workers":1}}"#, "T0203"),
         (LEASE, r#"{"topics":["users"],"plan":{"retry":{"first_ms":9,"last_ms":1}}}"#, "T0203"),
         (LEASE, r#"{"plan":{"handlers":[{"type":"a.v1"}]}}"#, "T0203"),
         (LEASE, r#"{"topics":["users","nothing"]}"#, "T0122"),
