@@ -44,7 +44,10 @@ mod slow {
     /// The report of a run that has passed. Its history stays in `target/tmp`.
     fn verify_under_faults(program: &str, flags: &str) -> Value {
         let (folder, line) = project(program, "");
-        let faults = "--kill-every 12s --partition-every 14s --pause-every 20s";
+        let faults = sized(
+            "--kill-every 20s --partition-every 24s --pause-every 30s",
+            "--kill-every 10s --partition-every 12s --pause-every 15s",
+        );
         let command = tidings(&format!("verify -o json {faults} {flags}"));
         let mut command = if cfg!(debug_assertions) { relaxed(command) } else { command };
         command.arg("--project").arg(folder.join("project.toml"));
