@@ -3,6 +3,8 @@
 export TEST_TOOLS="${CARGO_TARGET_DIR:-$PWD/target}/tools"
 export PATH="$TEST_TOOLS/bin:$TEST_TOOLS/python/bin:$TEST_TOOLS/js/node_modules/.bin:$PATH"
 export NODE_PATH="$TEST_TOOLS/js/node_modules"
+# Many images forbid bytecode, so that each of the many Python processes would compile its imports again.
+export PYTHONDONTWRITEBYTECODE='' PYTHONPYCACHEPREFIX="$TEST_TOOLS/bytecode"
 failures=()
 
 # Runs a command, and remembers its failure. Later checks run all the same.
