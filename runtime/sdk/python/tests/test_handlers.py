@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict
 from support import ONCE, Add, Done, Job, operate
 
 import tidings
@@ -254,3 +254,34 @@ async def test_a_trace_continues_through_a_handler(
     assert published["traceparent"].startswith(parent)
     assert emitted["traceparent"].startswith(parent)
     assert emitted["tenant"] == "acme"
+
+
+async def test_no_state_builds_on_a_refused_ack(tidings_node: StartNode) -> None:
+    service = Service("lists", state=list[int], retry=ONCE)
+
+    @service.on
+    async def append(add: Add, cx: Cx[list[int]]) -> None:
+        cx.state.append(add.by)
+        if add.by % 20 == 7:
+            cx.emit(Done(), headers={"source": "forged"})
+
+    node = await tidings_node(service)
+    await node.publish_all(Add(by=n) for n in range(100))
+    await node.wait_until_settled()
+    assert await node.state(service, "a") == [n for n in range(100) if n % 20 != 7]
+
+
+async def test_an_event_is_emitted_although_its_schema_fails(tidings_node: StartNode) -> None:
+    class Odd(tidings.Event, topic="results", type="odd.v1", key=None):
+        model_config = ConfigDict(json_schema_extra=lambda schema: schema.__delitem__("absent"))
+
+    service = Service("worker")
+
+    @service.on
+    async def work(job: Job, cx: Cx) -> None:
+        cx.emit(Odd())
+
+    node = await tidings_node(service)
+    await node.publish(Job())
+    await node.wait_until_settled()
+    assert await node.published(Odd) == [Odd()]

@@ -5,6 +5,7 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from urllib.request import urlopen
 
 import pytest
@@ -167,3 +168,79 @@ async def test_a_refused_plan_and_a_crashing_task_end_the_program(tidings_node: 
     with pytest.raises(tidings.ServiceError, match="task poll of crashing"):
         await asyncio.wait_for(tidings.serve(crashing), 30)
     assert len(starts) == 2
+
+
+async def test_operators_see_a_crashing_resource_and_task(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidings._consumer._DOWN_INTERVAL", 0.05)
+    monkeypatch.setattr("tidings._consumer._WAIT_MS", 50)
+    service, broken = Service("worker"), {"pool", "poll"}
+
+    @service.resource
+    async def pool() -> AsyncIterator[None]:
+        if "pool" in broken:
+            raise ConnectionRefusedError
+        yield
+
+    @service.task
+    async def poll() -> None:
+        if "poll" in broken:
+            raise PermissionError
+
+    @service.on
+    async def echo(add: Add) -> int:
+        return add.by
+
+    async def until_status(text: str, is_shown: bool = True) -> None:
+        while (text in str(await operate(node, "GET", "/v1/services"))) != is_shown:
+            await asyncio.sleep(0.02)
+
+    node = await tidings_node()
+    async with Instance(service), asyncio.timeout(60):
+        await until_status("resource pool: ConnectionRefusedError")
+        await until_status("restarting")
+        assert not service.ready()
+        broken.remove("pool")
+        await until_status("task poll: PermissionError")
+        assert await node.ask(service, Add()) == 1
+        broken.remove("poll")
+        await until_status("Error", is_shown=False)
+
+
+async def test_a_task_that_catches_its_cancellation_stays_stopped(tidings_node: StartNode) -> None:
+    service, starts = Service("worker"), list[str]()
+
+    @service.on
+    async def work(job: Job) -> None:
+        pass
+
+    @service.task
+    async def poll() -> None:
+        starts.append("poll")
+        with suppress(asyncio.CancelledError if len(starts) == 1 else OSError):
+            await asyncio.Event().wait()
+
+    node = await tidings_node(service)
+    await node.stop_services()
+    assert starts == ["poll"]
+
+
+async def test_a_key_waits_for_its_cancelled_thread(tidings_node: StartNode) -> None:
+    service, may_return, steps = Service("slow", retry=ONCE), threading.Event(), list[str]()
+
+    @service.on(timeout=0.3)
+    def block(add: Add) -> None:
+        may_return.wait(60)
+        steps.append("thread")
+
+    @service.on
+    async def work(job: Job) -> None:
+        steps.append(job.key)
+
+    node = await tidings_node(service)
+    await node.publish_all([Add(), Job(), Job(key="b")])
+    await node.advance(3)
+    assert steps == ["b"]
+    may_return.set()
+    await until(lambda: steps == ["b", "thread", "a"])

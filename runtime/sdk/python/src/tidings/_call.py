@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from asyncio import CancelledError
+from asyncio import CancelledError, wrap_future
 from collections.abc import Awaitable
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
@@ -11,6 +11,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from . import _tracing
+from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
 from .cx import Batch, Cx, Item, Scope
@@ -32,6 +33,7 @@ class Caller:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.threads = HandlerThreads(plan.group, plan.workers)
+        self.stragglers = Stragglers()
         self.is_traced = False
         self._find = lru_cache(maxsize=4096)(plan.find)
 
@@ -46,6 +48,8 @@ class Caller:
 
     async def call(self, handler: Handler, delivery: Delivery, scope: Scope) -> Outcome:
         """Calls the handler of a single event, or the reaction to its dead letter."""
+        if postponed := self.stragglers.postpone(delivery):
+            return postponed
         try:
             event = handler.decode(delivery.payload())
         except Exception as error:
@@ -79,7 +83,7 @@ class Caller:
         self, handler: Handler, deliveries: list[Delivery], scope: Scope
     ) -> list[Outcome]:
         """Returns the outcomes in the order of the events."""
-        decoded = _decode_batch(handler, deliveries, scope)
+        decoded = _decode_batch(handler, deliveries, scope, self.stragglers)
         items = [item for item in decoded if isinstance(item, Item)]
         failure = None
         try:
@@ -131,7 +135,13 @@ class Caller:
         return started
 
     async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
-        result = await self.threads.call(function.call, *offered[function.taken])
+        running = self.threads.call(function.call, *offered[function.taken])
+        try:
+            result = await wrap_future(running)
+        except CancelledError:
+            values = offered[0] if isinstance(offered[0], Batch) else offered
+            self.stragglers.add((cx._delivery for cx in values if isinstance(cx, Cx)), running)
+            raise
         # A decorator can hide an `async def` behind a plain function.
         return await result if inspect.isawaitable(result) else result
 
@@ -182,13 +192,17 @@ def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
 
 
 def _decode_batch(
-    handler: Handler, deliveries: list[Delivery], scope: Scope
+    handler: Handler, deliveries: list[Delivery], scope: Scope, stragglers: Stragglers
 ) -> list[Item[object] | Outcome]:
     decoded: list[Item[object] | Outcome] = []
     failed_keys = set[str]()
     for delivery in deliveries:
         if delivery.key and delivery.key in failed_keys:
             decoded.append(released(delivery))
+            continue
+        if postponed := stragglers.postpone(delivery):
+            decoded.append(postponed)
+            failed_keys.add(delivery.key)
             continue
         try:
             decoded.append(Item(handler.decode(delivery.payload()), delivery, scope))

@@ -2,10 +2,8 @@
 
 import asyncio
 import logging
-import math
 import random
-from contextlib import AsyncExitStack
-from functools import partial
+from contextlib import AsyncExitStack, suppress
 from time import monotonic
 
 import msgspec
@@ -21,7 +19,7 @@ from ._wire import Grant
 from .errors import PlanError, Refused, Unavailable
 from .event import Event
 from .plan import Plan
-from .supervision import supervise
+from .supervision import Supervisor
 
 log = logging.getLogger("tidings")
 
@@ -30,6 +28,8 @@ _LEASE_MS = 10_000
 # A short wait reveals a hung node, and bounds the age of a grant well below the time of its lease.
 _WAIT_MS = 3_000
 _REFUSAL_PAUSE = 1.0
+# The seconds between the requests of a service whose resource does not open.
+_DOWN_INTERVAL = 2.0
 
 
 class Consumer:
@@ -40,7 +40,8 @@ class Consumer:
         # The reason why the service is not ready.
         self.obstacle: str | None = "it has not started"
         self._caller = Caller(plan)
-        self._plan_json = plan.to_json()
+        self._supervisor = Supervisor(plan.group, plan.escalate_after)
+        self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
         self._instance: str | None = None
         self._is_draining = False
         self._children: list[asyncio.Task[None]] = []
@@ -73,6 +74,7 @@ class Consumer:
 
     async def close(self) -> None:
         """Ends the requests and the tasks, and then closes the resources."""
+        self._supervisor.is_stopping = True
         for lease in self.leases:
             lease.cancel_handlers()
         # Without children, the service still tries to open its resources.
@@ -90,20 +92,10 @@ class Consumer:
         """One task opens and closes the resources, because many context managers require that."""
         plan, stack = self.plan, AsyncExitStack()
         try:
-            for resource in plan.resources:
-                name = f"the resource {resource.name} of {plan.group}"
-                self.obstacle = f"{name} is not open"
-                await supervise(
-                    name,
-                    partial(resource._open, stack),
-                    "transient",
-                    plan.escalate_after,
-                    stable_after=math.inf,
-                )
+            await self._open_resources(stack)
             self.obstacle = "no node has answered"
             for function, restart in plan.tasks:
-                name = f"the task {name_of(function)} of {plan.group}"
-                supervised = supervise(name, function, restart, plan.escalate_after)
+                supervised = self._supervisor.run(f"task {name_of(function)}", function, restart)
                 self._children.append(asyncio.create_task(supervised))
             self._children.append(asyncio.create_task(self._poll()))
             for child in self._children:
@@ -113,17 +105,34 @@ class Consumer:
             # The generators get no exception, so that their code after `yield` always runs.
             await stack.aclose()
 
+    async def _open_resources(self, stack: AsyncExitStack) -> None:
+        reporting = asyncio.create_task(self._report_down())
+        try:
+            for resource in self.plan.resources:
+                self.obstacle = f"the resource {resource.name} of {self.plan.group} is not open"
+                await self._supervisor.open(resource, stack)
+        finally:
+            reporting.cancel()
+
+    async def _report_down(self) -> None:
+        """Shows operators why a resource does not open. These requests get no events."""
+        while not self._is_draining:
+            if self._supervisor.crash_reason():
+                # The first request for events deals with these errors.
+                with suppress(Refused, Unavailable):
+                    await self._lease(self._request(wait_ms=0, is_down=True))
+            await asyncio.sleep(_DOWN_INTERVAL)
+
     def _escalate(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) and not self.failure.done():
             self.failure.set_result(error)
 
     async def _poll(self) -> None:
         """Keeps one request waiting. The node grants no more runs than the plan has workers."""
-        at_once, waiting = self._request(wait_ms=0), self._request(_WAIT_MS)
         while not self._is_draining:
             try:
                 # Without a wait, the service learns at once that it has become ready.
-                grant = await self._lease(at_once if self.obstacle else waiting)
+                grant = await self._lease(self._request(0 if self.obstacle else _WAIT_MS))
                 if grant.instance != self._instance and not self._is_draining:
                     await self._register_schemas(grant.group)
                     self._instance = grant.instance
@@ -141,16 +150,17 @@ class Consumer:
                     nodes.leave(nodes.current)
                 await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))
 
-    def _request(self, wait_ms: int) -> bytes:
-        return msgspec.json.encode(
-            {
-                "client": self.process.identity,
-                "plan": self._plan_json,
-                "max_events": _EVENTS_MAX,
-                "lease_ms": _LEASE_MS,
-                "wait_ms": wait_ms,
-            }
-        )
+    def _request(self, wait_ms: int, is_down: bool = False) -> bytes:
+        request = {
+            "client": self.process.identity,
+            "plan": self._plan_json,
+            "max_events": _EVENTS_MAX,
+            "lease_ms": _LEASE_MS,
+            "wait_ms": wait_ms,
+        }
+        if reason := self._supervisor.crash_reason():
+            request["crash"] = {"reason": reason, "is_down": is_down}
+        return msgspec.json.encode(request)
 
     async def _lease(self, request: bytes) -> Grant:
         asked_at, wait = monotonic(), _WAIT_MS / 1000

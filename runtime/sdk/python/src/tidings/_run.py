@@ -69,8 +69,8 @@ class Run:
     def cancel(self) -> None:
         """Cancels the handler, and gives all open events back."""
         self.release_unstarted()
+        self._interrupt()
         self._finish([released(delivery) for delivery in self._running])
-        self.task.cancel()
 
     async def _work(self) -> None:
         lease, caller, scope = self._lease, self._lease.caller, self._lease.scope
@@ -169,6 +169,10 @@ class Run:
 
     def _on_timeout(self) -> None:
         self._has_timed_out = True
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        self._lease.caller.stragglers.add(self._running, self.task)
         self.task.cancel()
 
     def _time_out(self, detail: str = "") -> None:

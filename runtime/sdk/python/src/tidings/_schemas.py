@@ -6,13 +6,12 @@ from functools import partial
 from urllib.parse import quote
 
 import msgspec
-from pydantic import PydanticUserError
 from pydantic.json_schema import JsonSchemaMode
 
 from ._json_schema import schema_of
 from ._transport import Transport, warn_once
 from ._wire import Response
-from .errors import Refused
+from .errors import Refused, Unavailable
 from .event import Event, declaration_of
 
 
@@ -50,7 +49,10 @@ class Schemas:
             if declared.has_schema:
                 await put(msgspec.json.encode(schema_of(model, mode)))
                 return
-        except (Refused, PydanticUserError) as error:
+        except Unavailable:
+            raise
+        except Exception as error:
+            # Besides a node, the model's own code for its schema can raise an error.
             warn_once(f"the schema of {declared.type} is not registered: {error}")
         # Otherwise the schemas of earlier versions would refuse the events of this version.
         with suppress(Refused):

@@ -37,7 +37,7 @@ class HandlerThreads:
         self._idle = threading.Semaphore(0)
         self._calls: SimpleQueue[tuple[Callable[[], object], Future[object]] | None] = SimpleQueue()
 
-    def call(self, function: Callable[..., object], *arguments: object) -> asyncio.Future[object]:
+    def call(self, function: Callable[..., object], *arguments: object) -> Future[object]:
         if not self._idle.acquire(blocking=False):
             if self._n_threads == self._n_threads_max:
                 raise ServiceError(
@@ -47,7 +47,7 @@ class HandlerThreads:
             self._n_threads += 1
         result: Future[object] = Future()
         self._calls.put((partial(contextvars.copy_context().run, function, *arguments), result))
-        return asyncio.wrap_future(result)
+        return result
 
     def close(self) -> None:
         for _ in range(self._n_threads):

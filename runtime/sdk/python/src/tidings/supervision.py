@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from time import monotonic
-from typing import Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from .errors import ServiceError
 from .failure import describe
@@ -47,31 +49,59 @@ class Resource(Generic[Value]):
         stack.callback(delattr, self, "_value")
 
 
-async def supervise(
-    name: str,
-    start: Callable[[], Awaitable[object]],
-    restart: Restart,
-    escalate_after: float,
-    stable_after: float = _STABLE_AFTER,
-) -> None:
-    """Runs `start` as often as `restart` says. Raises `ServiceError` to escalate."""
-    back_off, first_crash = _BACK_OFF_FIRST, None
-    while True:
-        began = monotonic()
-        crash = await _crash_of(start)
-        now = monotonic()
-        if crash is None:
-            first_crash = None
-        else:
-            log.error("%s has crashed: %s", name, describe(crash), exc_info=crash)
-            if first_crash is None or now - began > stable_after:
-                back_off, first_crash = _BACK_OFF_FIRST, now
-            if now - first_crash >= escalate_after:
-                raise ServiceError(f"{name} keeps crashing") from crash
-        if restart == "temporary" or (restart == "transient" and crash is None):
-            return
-        await asyncio.sleep(back_off)
-        back_off = min(2 * back_off, _BACK_OFF_MAX)
+class Supervisor:
+    """Restarts the resources and tasks of one service. It raises `ServiceError` to escalate."""
+
+    def __init__(self, group: str, escalate_after: float) -> None:
+        self.is_stopping = False
+        self._group = group
+        self._escalate_after = escalate_after
+        # For each name, the last error and the time from which it counts as overcome.
+        self._crashes: dict[str, tuple[str, float]] = {}
+
+    def crash_reason(self) -> str:
+        """The last error of each part that has not recovered yet, as operators see it."""
+        return "; ".join(
+            f"{name}: {error}"
+            for name, (error, stable_at) in self._crashes.items()
+            if monotonic() < stable_at
+        )
+
+    async def open(self, resource: Resource[Any], stack: AsyncExitStack) -> None:
+        """Tries to open a resource until that succeeds. The stack closes it."""
+        start = partial(resource._open, stack)
+        await self.run(f"resource {resource.name}", start, "transient", stable_after=math.inf)
+
+    async def run(
+        self,
+        name: str,
+        start: Callable[[], Awaitable[object]],
+        restart: Restart,
+        stable_after: float = _STABLE_AFTER,
+    ) -> None:
+        """Runs `start` as often as `restart` says."""
+        title, back_off, first_crash = f"the {name} of {self._group}", _BACK_OFF_FIRST, None
+        while True:
+            began = monotonic()
+            crash = await _crash_of(start)
+            now = monotonic()
+            if crash is None:
+                first_crash = None
+                self._crashes.pop(name, None)
+            else:
+                log.error("%s has crashed: %s", title, describe(crash), exc_info=crash)
+                if first_crash is None or now - began > stable_after:
+                    back_off, first_crash = _BACK_OFF_FIRST, now
+                self._crashes[name] = (describe(crash), now + back_off + stable_after)
+            if self.is_stopping:
+                # The code has caught its cancellation, or has failed while it cleaned up.
+                raise asyncio.CancelledError
+            if first_crash is not None and now - first_crash >= self._escalate_after:
+                raise ServiceError(f"{title} keeps crashing") from crash
+            if restart == "temporary" or (restart == "transient" and crash is None):
+                return
+            await asyncio.sleep(back_off)
+            back_off = min(2 * back_off, _BACK_OFF_MAX)
 
 
 def is_cancelling() -> bool:
