@@ -6,6 +6,7 @@ import { copy } from "./json.js";
 import type { Handler, Plan } from "./plan.js";
 import type { LeasedEvent, Outcome, StoredState } from "./protocol.js";
 import { type Schema, decode } from "./schema.js";
+import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
 
@@ -20,9 +21,12 @@ export class Call implements CallView {
   readonly #parts: (Delivery | Outcome)[] = [];
   #stateBefore: Required<StoredState> | undefined;
   #controller: AbortController | undefined;
+  #result: Promise<Outcome[]> | undefined;
+  /** The calls of `next` by hooks that have not ended yet. */
+  #inner: Set<Promise<unknown>> | undefined;
 
   constructor(
-    private readonly host: Host & { readonly plan: Plan },
+    private readonly host: Host & { readonly plan: Plan; readonly stragglers: Stragglers },
     readonly handler: Handler,
     readonly events: readonly LeasedEvent[],
   ) {}
@@ -58,15 +62,20 @@ export class Call implements CallView {
       return this.#finish({ error });
     }
     if (!isPromiseLike(pending)) return this.#finish();
-    return Promise.resolve(pending).then(
+    this.#result = Promise.resolve(pending).then(
       () => this.#finish(),
       (error: unknown) => this.#finish({ error }),
     );
+    return this.#result;
   }
 
   /** Tells the handler to end. Its result no longer counts. */
   cancel(reason: DOMException): void {
     (this.#controller ??= new AbortController()).abort(reason);
+    this.host.stragglers.add(
+      this.#deliveries.map(({ event }) => event),
+      Promise.allSettled([this.#result, ...(this.#inner ?? [])]),
+    );
   }
 
   /** Cancels the handler, and gives the outcomes in its place. */
@@ -89,6 +98,8 @@ export class Call implements CallView {
   }
 
   #decode(event: LeasedEvent, stored: StoredState | undefined): Delivery | Outcome {
+    const postponed = this.host.stragglers.postpone(event);
+    if (postponed) return postponed;
     const delivery = new Delivery(this.host, this, event);
     try {
       delivery.data = dataOf(event, this.handler.type?.data);
@@ -111,11 +122,7 @@ export class Call implements CallView {
     const { handle, onDeadLetter, isBatch } = this.handler;
     if (cx.event.given_up) return onDeadLetter?.(cx.data, cx.event.given_up, cx);
     const hook = this.host.plan.hooks[hookIndex];
-    if (hook) {
-      return hook(cx, async () => {
-        await this.#invoke(cx, hookIndex + 1);
-      });
-    }
+    if (hook) return hook(cx, () => this.#next(cx, hookIndex + 1));
     if (isBatch) return handle([...this.#deliveries], cx);
     const result = handle(cx.data, cx);
     if (!this.replySchema) return result;
@@ -124,8 +131,21 @@ export class Call implements CallView {
       : cx.reply(result);
   }
 
+  #next(cx: Delivery, hookIndex: number): Promise<void> {
+    const inner = (this.#inner ??= new Set());
+    const invoke = async () => void (await this.#invoke(cx, hookIndex));
+    const running: Promise<void> = invoke().finally(() => inner.delete(running));
+    inner.add(running);
+    return running;
+  }
+
   #finish(thrown?: { error: unknown }): Outcome[] {
     if (this.#controller?.signal.aborted) return [];
+    if (this.#inner?.size) {
+      const reason = "a hook has ended before its handler; it must await next()";
+      this.cancel(new DOMException(reason, "AbortError"));
+      thrown ??= { error: reason };
+    }
     this.hasReturned = true;
     return this.#parts.map((part) => {
       if (!(part instanceof Delivery)) return part;

@@ -11,6 +11,7 @@ import type { Logger } from "./log.js";
 import { LEASE_EVENTS_MAX, type Plan } from "./plan.js";
 import { type LeaseResponse, route } from "./protocol.js";
 import type { Registry } from "./registry.js";
+import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
 import { PATIENCE_MS, type Transport } from "./transport.js";
@@ -19,7 +20,7 @@ import type { Watchdog } from "./watchdog.js";
 const LEASE_MS = 10_000;
 /** Short, because only a missing answer reveals a node that hangs. */
 const WAIT_MS = 2_000;
-const CATCH_UP_WAIT_MS = 100;
+const WAIT_MS_OF_LINK = { down: 0, "catching up": 100, up: WAIT_MS };
 /** One timer serves all handlers, and runs only while there are leases. */
 const TICK_MS = 10;
 /** How long a stop waits for the answer to the last lease request. */
@@ -48,6 +49,7 @@ export class Member implements LeaseHost {
   readonly logger: Logger;
   readonly isRepeating: boolean;
   readonly supervisor: Supervisor;
+  readonly stragglers: Stragglers;
   readonly #declared: ReturnType<Plan["seal"]>;
   readonly #leases = new Set<Lease>();
   #link: "down" | "catching up" | "up" = "down";
@@ -71,6 +73,7 @@ export class Member implements LeaseHost {
     this.logger = shared.transport.settings.logger;
     this.isRepeating = shared.isRepeating;
     this.supervisor = new Supervisor(plan, this);
+    this.stragglers = new Stragglers(plan.workers);
     this.#declared = plan.seal();
   }
 
@@ -103,7 +106,11 @@ export class Member implements LeaseHost {
     for (const { topic = `tidings.timers.${this.group}`, type = "*" } of handlers) {
       journal?.addHandler(this.group, topic, type);
     }
-    await this.supervisor.openResources();
+    const opening = new AbortController();
+    await Promise.all([
+      this.supervisor.openResources().finally(() => opening.abort()),
+      this.#reportDown(opening.signal),
+    ]);
     const tasks = this.supervisor.runTasks();
     this.#polling = this.#poll();
     await Promise.all([tasks, this.#polling]);
@@ -123,19 +130,26 @@ export class Member implements LeaseHost {
       lease.cancel("the process stops, and its drain timeout has passed");
   }
 
+  /** Shows operators why a resource does not open. These requests get no events. */
+  async #reportDown(signal: AbortSignal): Promise<void> {
+    while (!signal.aborted && !this.shared.draining.aborted) {
+      if (this.supervisor.crashReason) {
+        const request = { ...this.#request({ isDown: true }), signal };
+        // The first request for events deals with any error.
+        await this.transport.sendOnce(request, PATIENCE_MS).catch(() => {});
+      }
+      await sleep(WAIT_MS, signal);
+    }
+  }
+
   async #poll(): Promise<void> {
     const { draining } = this.shared;
-    const requests = {
-      down: this.#request(0),
-      "catching up": this.#request(CATCH_UP_WAIT_MS),
-      up: this.#request(WAIT_MS),
-    };
     let nFailures = 0;
     while (!draining.aborted) {
       const requestedAt = monotonicMs();
       let response: LeaseResponse;
       try {
-        response = await this.transport.sendOnce(requests[this.#link], WAIT_MS + PATIENCE_MS);
+        response = await this.transport.sendOnce(this.#request(), WAIT_MS + PATIENCE_MS);
       } catch (error) {
         if (draining.aborted) return;
         this.#noteFailure(error);
@@ -148,13 +162,15 @@ export class Member implements LeaseHost {
     }
   }
 
-  #request(waitMs: number) {
+  #request({ isDown = false } = {}) {
+    const reason = this.supervisor.crashReason;
     const body = stringify({
       client: this.shared.identity,
       plan: this.#declared,
       max_events: LEASE_EVENTS_MAX,
-      wait_ms: waitMs,
+      wait_ms: WAIT_MS_OF_LINK[this.#link],
       lease_ms: LEASE_MS,
+      crash: reason ? { reason, is_down: isDown } : undefined,
     });
     return { method: "POST", path: route`/v1/groups/${this.plan.group}/lease`, body } as const;
   }

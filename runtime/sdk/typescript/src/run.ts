@@ -11,6 +11,7 @@ import {
   TIMER_TYPE,
   type TimerData,
 } from "./protocol.js";
+import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 
 /** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
@@ -18,6 +19,7 @@ export const RUN_MS_MAX = 20;
 
 export interface RunHost extends Host {
   readonly plan: Plan;
+  readonly stragglers: Stragglers;
   readonly journal: Journal | undefined;
   readonly isRepeating: boolean;
 }

@@ -17,6 +17,8 @@ export class Supervisor {
   readonly #stopping = new AbortController();
   readonly #closers: (() => Promise<void>)[] = [];
   readonly #cx: ServiceCx;
+  /** For each resource and task, its last error and the time from which that counts as overcome. */
+  readonly #crashes = new Map<string, { error: string; stableAt: number }>();
   #work: Promise<unknown>[] = [];
 
   constructor(
@@ -33,6 +35,14 @@ export class Supervisor {
       log: logWith(host.logger, { group: plan.group }),
       now: () => host.now(),
     };
+  }
+
+  /** The last error of each part that has not recovered yet, as operators see it. */
+  get crashReason(): string {
+    return [...this.#crashes]
+      .filter(([, { stableAt }]) => monotonicMs() < stableAt)
+      .map(([part, { error }]) => `${part}: ${error}`)
+      .join("; ");
   }
 
   /** Resolves when all resources are open or the service stops. Rejects to escalate. */
@@ -79,6 +89,8 @@ export class Supervisor {
   ): Promise<void> {
     const { signal, log } = this.#cx;
     const escalateMs = optionalMillis(this.plan.options.escalateAfter) ?? Infinity;
+    const part = `${kind} ${name}`;
+    const stableMs = kind === "task" ? STABLE_MS : Infinity;
     let nRestarts = 0;
     let failingSince: number | undefined;
     while (!signal.aborted) {
@@ -86,21 +98,25 @@ export class Supervisor {
       const [result] = await Promise.allSettled([(async () => run(this.#cx))()]);
       if (signal.aborted) return;
       const now = monotonicMs();
-      const hasRecovered = kind === "task" && now - startedAt >= STABLE_MS;
+      const hasRecovered = now - startedAt >= stableMs;
       if (hasRecovered) nRestarts = 0;
       if (hasRecovered || result.status === "fulfilled") failingSince = undefined;
+      const pauseMs = backoffMs(++nRestarts, BACKOFF_MS_MAX);
+      this.#crashes.delete(part);
       if (result.status === "rejected") {
-        log.error(`the ${kind} ${name} has failed`, { error: describe(result.reason) });
+        const error = describe(result.reason);
+        log.error(`the ${part} has failed`, { error });
+        this.#crashes.set(part, { error, stableAt: now + pauseMs + stableMs });
         failingSince ??= now;
         if (now - failingSince >= escalateMs) {
-          throw new Error(`the ${kind} ${name} of ${this.plan.group} keeps failing`, {
+          throw new Error(`the ${part} of ${this.plan.group} keeps failing`, {
             cause: result.reason,
           });
         }
       }
       if (restart === "temporary" || (restart === "transient" && result.status === "fulfilled"))
         return;
-      await sleep(backoffMs(++nRestarts, BACKOFF_MS_MAX), signal);
+      await sleep(pauseMs, signal);
     }
   }
 }

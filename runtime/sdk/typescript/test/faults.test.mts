@@ -191,6 +191,45 @@ suite("faults", { concurrency: true }, () => {
     );
   });
 
+  test("lease requests name a crashing resource and task until they recover", async (t) => {
+    const [node, broken] = [await ScriptedNode.listen(t), new Set(["pool", "poll"])];
+    const crash = () => node.requests.findLast(({ body }) => body.plan)?.body.crash;
+    const instance = node.start(
+      idle()
+        .resource("pool", () => assert.ok(!broken.has("pool"), "refused"))
+        .task("poll", async () => assert.ok(!broken.has("poll"), "denied")),
+    );
+    await until(crash);
+    assert.deepEqual(crash(), { reason: "resource pool: refused", is_down: true });
+    assert.ok(!instance.ready());
+    broken.delete("pool");
+    await until(() => instance.ready() && crash());
+    assert.deepEqual(crash(), { reason: "task poll: denied", is_down: false });
+    broken.delete("poll");
+    await until(() => !crash());
+  });
+
+  test("a key waits for a handler that ignores its signal", async (t) => {
+    const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
+    node.start(service("counter", { timeout: 1 }).on(Add, ({ by }) => by || slow.promise));
+    node.grant(add("a", 0));
+    await node.settled();
+    node.grant(add("a", 1), add("a", 1), add("b", 1, { run: 1 }));
+    await node.settled();
+    slow.resolve(0);
+    node.grant(add("a", 1));
+    assert.deepEqual(await node.settled(), ["timeout", "retry", "release", "ack", "ack"]);
+    assert.equal(node.outcomes[1].delay_ms, 1_000);
+  });
+
+  test("a hook that does not await its handler acknowledges nothing", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.grant(add("a", 1));
+    node.start(waiting([]).around(async (_, next) => void next()));
+    assert.deepEqual(await node.settled(), ["retry"]);
+    assert.match(node.outcomes[0].error, /must await next/);
+  });
+
   test("a resource that keeps failing escalates", async (t) => {
     const counter = service("counter", { escalateAfter: 1 })
       .resource("pool", () => assert.fail())
