@@ -193,7 +193,7 @@ async def test_operators_see_a_crashing_resource_and_task(
         return add.by
 
     async def until_status(text: str, is_shown: bool = True) -> None:
-        while (text in str(await operate(node, "GET", "/v1/services"))) != is_shown:
+        while (text in str(await operate(node, "GET", "/v1/instances"))) != is_shown:
             await asyncio.sleep(0.02)
 
     node = await tidings_node()
