@@ -142,10 +142,12 @@ async fn a_topic_that_comes_and_goes_changes_each_state_once() {
 async fn remedy_after_canary<P: Version, E: Event + From<Task>>() -> String {
     let (cluster, calls) = empty_cluster().await;
     let credential = cluster.create_credential("jobs", &["jobs=*"], &[]).await;
-    let _old = cluster.start_instance(&credential, calls.service::<Plain>()).await.unwrap();
+    let _old =
+        cluster.start_instance(&credential, calls.service::<Plain>()).await.expect("it starts");
     publish::<Job>(cluster.node(1), one_key("old", 1, 0)).await;
     calls.until_done("old", 1).await;
-    let canary = cluster.start_instance(&credential, calls.service::<P>()).await.unwrap();
+    let canary =
+        cluster.start_instance(&credential, calls.service::<P>()).await.expect("it starts");
     while canary.not_ready().is_some() {
         sleep(10.millis()).await;
     }
@@ -158,12 +160,13 @@ async fn remedy_after_canary<P: Version, E: Event + From<Task>>() -> String {
     calls.until_done("free", 1).await;
     sleep(2.secs()).await;
     assert_eq!(calls.n_done("blocked"), 0);
-    let problems = cluster.node(1).admin().status().await.unwrap().problems;
+    let problems = cluster.node(1).admin().status().await.expect("the node answers").problems;
 
-    let _again = cluster.start_instance(&credential, calls.service::<P>()).await.unwrap();
+    let _again =
+        cluster.start_instance(&credential, calls.service::<P>()).await.expect("it starts");
     calls.until_done("blocked", 2).await;
     assert_eq!(calls.keys_out_of_order(), BTreeSet::new());
-    problems.into_iter().find(|it| it.kind == "no_handler").unwrap().command
+    problems.into_iter().find(|it| it.kind == "no_handler").expect("the wait is a problem").command
 }
 
 #[tokio::test(start_paused = true)]
