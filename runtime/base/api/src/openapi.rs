@@ -262,6 +262,7 @@ fn path_parameter(name: &str) -> Value {
         "group" => "The name of a consumer group.",
         "id" => "The id of an event.",
         "lease" => "The id of a lease.",
+        "client" => "The `id` with which the client asks for leases.",
         "name" => "The name of a credential.",
         "node" => "The name of a node, such as `n2`.",
         "offset" => "An offset, or `PARTITION:OFFSET` for a topic at a broker.",
