@@ -64,6 +64,7 @@ async def test_an_error_says_whether_the_event_may_be_stored(bad_urls: list[str]
             with pytest.raises(tidings.Unavailable, match=url.rstrip("/")) as raised:
                 await client.publish(tidings.RawEvent("jobs", "job.v1", {}))
             assert raised.value.is_outcome_unknown == (url != DOWN)
+            assert len(raised.value.event_ids) == 1
 
 
 async def test_a_refused_service_says_why_it_is_not_ready(node: TestNode) -> None:

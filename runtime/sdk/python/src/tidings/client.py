@@ -4,8 +4,8 @@ import asyncio
 import json
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -292,13 +292,23 @@ class AsyncClient:
         post = partial(
             self._transport.request, "POST", deadline=deadline, wait=_WAIT_MAX if query else 0
         )
-        try:
+        with _naming_ids(new if isinstance(new, list) else [new]):
+            try:
+                return await post(path, body, expected, headers=headers)
+            except Refused as refused:
+                if refused.code != _NO_TOPIC:
+                    raise
+            await post("/v1/topics", _encoder.encode({"name": topic}), _wire.Response)
             return await post(path, body, expected, headers=headers)
-        except Refused as refused:
-            if refused.code != _NO_TOPIC:
-                raise
-        await post("/v1/topics", _encoder.encode({"name": topic}), _wire.Response)
-        return await post(path, body, expected, headers=headers)
+
+
+@contextmanager
+def _naming_ids(events: list[_wire.NewEvent]) -> Iterator[None]:
+    try:
+        yield
+    except Unavailable as error:
+        error.event_ids = [event.id for event in events if event.id]
+        raise
 
 
 def _decode_reply(request: Request[Reply], id: str, encoded: bytes) -> Reply:

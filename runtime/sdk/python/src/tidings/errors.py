@@ -41,13 +41,14 @@ class Unavailable(TidingsError):
     """No node has confirmed a request in time.
 
     Attributes:
-        is_outcome_unknown: A node may have carried out the request. An event with an `id` can
-            safely be published again.
+        is_outcome_unknown: A node may have carried out the request.
+        event_ids: The ids of the events that were sent, with which a repeat stores them only once.
     """
 
     def __init__(self, message: str, is_outcome_unknown: bool = True) -> None:
         super().__init__(message)
         self.is_outcome_unknown = is_outcome_unknown
+        self.event_ids: list[str] = []
 
 
 class AskError(TidingsError):
