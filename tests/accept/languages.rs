@@ -56,12 +56,12 @@ in_each_language!("acceptance", operations:
     sigterm_repeats_nothing,
     sigkill_loses_nothing,
     the_kill_of_a_node_loses_nothing,
-    a_round_robin_proxy_repeats_nothing,
 );
 
 mod slow {
     in_each_language!("slow", operations:
         an_event_that_kills_its_process_becomes_the_only_dead_letter,
+        a_round_robin_proxy_repeats_nothing,
         kills_of_all_nodes_behind_a_proxy_lose_nothing,
     );
 }

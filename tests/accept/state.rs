@@ -142,7 +142,7 @@ fn a_credential_only_reads_keys(cluster: &Cluster) {
 fn the_dashboard_shows_a_key(browser: &mut Browser, url: &str) {
     let look = Look { width: 1_300, height: 800, is_dark: false };
     browser.open(&format!("{url}/ui/#/"), look);
-    browser.wait_for_text("tidings.timers.carts");
+    browser.wait_for_text("24 workers");
     browser.picture("state-map");
     browser.press(&["/"]);
     browser.fill("dialog input", "..");

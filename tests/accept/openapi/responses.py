@@ -80,6 +80,9 @@ for outcome in [
     outcome.update(topic="orders", offset=leased["events"][0]["offset"])
     call("report", {"outcomes": [outcome]}, lease=leased["lease"])
 call("lease", {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0}, group="billing")
+named = {"topics": ["orders"], "types": [order["type"]], "wait_ms": 0, "client": {"id": "a"}, "plan": {"workers": 1}}
+call("lease", named, group="billing")
+call("stopClient", {"state": "stopped"}, client="a")
 wait_until(lambda: call("showGroup", group="billing")["dead_letters"])
 wait_until(lambda: call("listRetrying", group="billing")["events"])
 wait_until(lambda: len(call("showChain", id="a")["events"]) == 2)
