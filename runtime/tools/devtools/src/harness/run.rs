@@ -363,11 +363,12 @@ async fn read_everything(
     bar.finish_and_clear();
     doubt(doubts, "status cannot be read", agree(inspectors).await);
     doubt(doubts, "membership is not as it should be", has_settled(inspectors).await);
-    for inspector in &mut *inspectors {
-        doubt(doubts, "topic cannot be read through", inspector.read().await);
-    }
     if let Some(first) = inspectors.first_mut() {
         doubt(doubts, "dead letters cannot be listed", first.dead_letters().await);
+    }
+    // Timers can still add events, so the ends of the topics must be newer than every recorded ack floor.
+    for inspector in inspectors {
+        doubt(doubts, "topic cannot be read through", inspector.read().await);
     }
 }
 
