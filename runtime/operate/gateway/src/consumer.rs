@@ -94,6 +94,11 @@ pub(crate) fn within(field: &str, value: u64, range: RangeInclusive<u64>) -> Res
     Err(wrong(format!("{field} is {value}; it must be {} to {}", range.start(), range.end())))
 }
 
+/// Fails with the text of the first mistake whose condition is true.
+pub(crate) fn check_mistakes(mistakes: &[(bool, &str)]) -> Result<(), Problem> {
+    mistakes.iter().find(|&&(is_made, _)| is_made).map_or(Ok(()), |&(_, detail)| Err(wrong(detail)))
+}
+
 pub(crate) fn wrong(detail: impl Into<String>) -> Problem {
     Problem::new(error_codes::WRONG_SHAPE, detail)
 }
@@ -260,8 +265,5 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
     ];
-    mistakes
-        .into_iter()
-        .find(|&(is_made, _)| is_made)
-        .map_or(Ok(()), |(_, detail)| Err(wrong(detail)))
+    check_mistakes(&mistakes)
 }

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
@@ -34,11 +34,13 @@ pub(crate) struct Forwardable(RequestHead);
 impl Forwardable {
     /// `None` if the request comes from another node.
     pub(crate) fn of(request: &Request) -> Option<Self> {
-        let head = || RequestHead {
-            method: request.method().to_string(),
-            uri: request.uri().to_string(),
-            content_type: content_type(request.headers()),
-            credential: Caller::of(request.extensions()).secret().map(Secret::expose),
+        let head = || {
+            RequestHead::new(
+                request.method(),
+                request.uri(),
+                request.headers(),
+                request.extensions(),
+            )
         };
         request.extensions().get::<IsForwarded>().is_none().then(head).map(Self)
     }
@@ -57,7 +59,7 @@ impl Forwardable {
 }
 
 pub(crate) fn write_request(parts: &Parts, body: &[u8]) -> Bytes {
-    join(&RequestHead::new(parts), body)
+    join(&RequestHead::new(&parts.method, &parts.uri, &parts.headers, &parts.extensions), body)
 }
 
 pub(crate) fn read_response(response: Bytes) -> Result<Response, Problem> {
@@ -103,10 +105,10 @@ struct RequestHead {
 }
 
 impl RequestHead {
-    fn new(parts: &Parts) -> Self {
-        let credential = Caller::of(&parts.extensions).secret().map(Secret::expose);
-        let (method, uri) = (parts.method.to_string(), parts.uri.to_string());
-        Self { method, uri, content_type: content_type(&parts.headers), credential }
+    fn new(method: &Method, uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
+        let credential = Caller::of(extensions).secret().map(Secret::expose);
+        let (method, uri) = (method.to_string(), uri.to_string());
+        Self { method, uri, content_type: content_type(headers), credential }
     }
 
     fn request(self, body: Bytes) -> Option<Request> {
@@ -174,7 +176,7 @@ mod tests {
     async fn requests_and_responses_cross_the_link() {
         use axum::routing::post;
 
-        async fn echo(headers: HeaderMap, uri: axum::http::Uri, body: String) -> Response {
+        async fn echo(headers: HeaderMap, uri: Uri, body: String) -> Response {
             let kind = content_type(&headers).unwrap_or_default();
             (StatusCode::CREATED, [("x-kind", kind)], format!("{uri} {body}")).into_response()
         }

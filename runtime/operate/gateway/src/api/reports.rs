@@ -19,7 +19,7 @@ use tokio::task::coop::consume_budget;
 
 use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
-use crate::consumer::{within, wrong};
+use crate::consumer::{check_mistakes, within, wrong};
 use crate::emit::Emitted;
 use crate::limits::{COMMAND_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
 use crate::problem::Problem;
@@ -162,10 +162,7 @@ fn check_fields(
             "the handler has set a timer, but the plan has no handler of timers",
         ),
     ];
-    mistakes
-        .into_iter()
-        .find(|&(is_made, _)| is_made)
-        .map_or(Ok(()), |(_, detail)| Err(wrong(detail)))
+    check_mistakes(&mistakes)
 }
 
 fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outcome {
