@@ -90,6 +90,7 @@
 //! # Features
 //!
 //! - `http` (default): HTTP API of the node, and [`Node::routes`](node::Node::routes).
+//! - `postgres`: the inbox and the outbox of a service that owns a PostgreSQL database.
 //! - `projection`: read models in a redb file, with each event applied exactly once.
 //! - `testkit`: `TestNode`, for tests only.
 // The other crates are internal and need no docs on every item.
@@ -168,6 +169,9 @@ pub mod node;
 
 #[cfg(feature = "projection")]
 pub mod projection;
+
+#[cfg(feature = "postgres")]
+pub mod postgres;
 
 #[cfg(feature = "testkit")]
 pub mod testkit;

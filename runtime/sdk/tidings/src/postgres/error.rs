@@ -1,0 +1,33 @@
+//! The errors of connections to PostgreSQL, with texts that name their causes.
+
+use std::iter;
+
+/// Why PostgreSQL cannot be used. The text never has the password.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The URL, or a file that it names, is not valid.
+    #[error("the URL of PostgreSQL is not valid: {0}")]
+    Url(String),
+    /// The server has refused the connection, or has not answered in time.
+    #[error("cannot connect to PostgreSQL at {address}: {reason}")]
+    Connect {
+        /// As `host:port/database`.
+        address: String,
+        /// With the message of the server, if there is one.
+        reason: String,
+    },
+}
+
+/// The error in one line, with the message and the SQLSTATE of the server, or else with all its causes.
+/// The error's own text is as short as "db error".
+pub fn describe(error: &tokio_postgres::Error) -> String {
+    if let Some(error) = error.as_db_error() {
+        let detail = error.detail().map(|it| format!(": {}", it.replace('\n', " ")));
+        let (message, code) = (error.message(), error.code().code());
+        return format!("{message} (SQLSTATE {code}){}", detail.unwrap_or_default());
+    }
+    let error: &dyn std::error::Error = error;
+    let causes = iter::successors(Some(error), |&error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
