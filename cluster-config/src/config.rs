@@ -13,6 +13,8 @@ use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
 
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
 /// Default HTTP port of a node.
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
 
@@ -55,6 +57,12 @@ pub struct Config {
     /// The bridges, by name.
     #[serde(rename = "bridge", skip_serializing_if = "BTreeMap::is_empty")]
     pub bridges: BTreeMap<String, BridgeConfig>,
+    /// The outboxes, by name.
+    #[serde(rename = "outbox", skip_serializing_if = "BTreeMap::is_empty")]
+    pub outboxes: BTreeMap<String, OutboxConfig>,
+    /// The webhooks, by name.
+    #[serde(rename = "webhook", skip_serializing_if = "BTreeMap::is_empty")]
+    pub webhooks: BTreeMap<String, WebhookConfig>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -323,7 +331,107 @@ impl BridgeConfig {
     }
 }
 
+/// Publishes the rows that services insert into the outbox of a PostgreSQL database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct OutboxConfig {
+    /// The URL of the database, as libpq reads it.
+    pub url: Secret,
+    /// A file with that URL, instead of `url`. It is read for each connection.
+    #[serde(with = "value")]
+    pub url_file: PathBuf,
+    /// The topics that rows may name: names, or prefixes that end in `*`.
+    #[serde(with = "value")]
+    pub topics: Vec<String>,
+    /// The longest pause between two looks at an empty outbox.
+    #[serde(with = "value")]
+    pub poll_interval: Duration,
+    /// How long published rows stay in the database.
+    #[serde(with = "value")]
+    pub retention: Duration,
+    /// How long the rows of the inbox stay in the database; `None`: forever.
+    #[serde(with = "value")]
+    pub inbox_retention: Option<Duration>,
+}
+
+/// Sends events to a URL, as signed HTTP requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct WebhookConfig {
+    /// The receiver. Its user, path and query can hold credentials.
+    pub url: Secret,
+    /// The topics whose events are sent: names, or prefixes that end in `*`.
+    #[serde(with = "value")]
+    pub topics: Vec<String>,
+    /// Only events of these types are sent; empty: all types.
+    #[serde(with = "value")]
+    pub types: Vec<String>,
+    #[serde(with = "value")]
+    pub start: WebhookStart,
+    /// The secrets that sign each request, separated by commas or white space.
+    pub secret: Secret,
+    /// A file with these secrets, instead of `secret`. A change needs no restart.
+    #[serde(with = "value")]
+    pub secret_file: PathBuf,
+    /// Timeout of one request.
+    #[serde(with = "value")]
+    pub timeout: Duration,
+    /// About how long an event is retried before it becomes a dead letter; `None`: forever.
+    #[serde(with = "value")]
+    pub retry_for: Option<Duration>,
+    /// Requests that all nodes together have open at a time.
+    #[serde(with = "value")]
+    pub concurrency: u16,
+    /// Requests that all nodes together start in a second; 0: no limit.
+    #[serde(with = "value")]
+    pub rate: u16,
+    /// PEM file with the authorities that the receiver is checked against; empty: the system's authorities.
+    #[serde(with = "value")]
+    pub ca_file: PathBuf,
+    /// Further headers of each request.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Secret>,
+}
+
+/// The first event that a new webhook sends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WebhookStart {
+    /// The next event that is published.
+    Now,
+    /// The earliest retained event.
+    Earliest,
+}
+
+impl SettingValue for WebhookStart {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "now" => Ok(Self::Now),
+            "earliest" => Ok(Self::Earliest),
+            _ => Err(format!("{text:?} is not one of now, earliest")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
 impl Config {
+    /// The kind and the name of each table that a node runs as a bridge, such as `("webhook", "crm")`.
+    pub fn bridge_tables(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let bridges = self.bridges.keys().map(|name| ("bridge", name.as_str()));
+        let outboxes = self.outboxes.keys().map(|name| ("outbox", name.as_str()));
+        let webhooks = self.webhooks.keys().map(|name| ("webhook", name.as_str()));
+        bridges.chain(outboxes).chain(webhooks)
+    }
+
+    /// Removes all bridges, outboxes and webhooks, for a node that must not touch other systems.
+    pub fn clear_bridge_tables(&mut self) {
+        self.bridges.clear();
+        self.outboxes.clear();
+        self.webhooks.clear();
+    }
+
     /// Whether this process is a service instance.
     pub const fn is_instance(&self) -> bool {
         !self.connect.is_empty()
@@ -412,6 +520,38 @@ impl Default for BrokerConfig {
     }
 }
 
+impl Default for OutboxConfig {
+    fn default() -> Self {
+        Self {
+            url: Secret::default(),
+            url_file: PathBuf::new(),
+            topics: vec!["*".to_owned()],
+            poll_interval: Duration::from_millis(50),
+            retention: 7 * DAY,
+            inbox_retention: None,
+        }
+    }
+}
+
+impl Default for WebhookConfig {
+    fn default() -> Self {
+        Self {
+            url: Secret::default(),
+            topics: Vec::new(),
+            types: Vec::new(),
+            start: WebhookStart::Now,
+            secret: Secret::default(),
+            secret_file: PathBuf::new(),
+            timeout: Duration::from_secs(15),
+            retry_for: Some(3 * DAY),
+            concurrency: 8,
+            rate: 0,
+            ca_file: PathBuf::new(),
+            headers: BTreeMap::new(),
+        }
+    }
+}
+
 impl Default for DeliveryConfig {
     fn default() -> Self {
         Self { bytes: PAYLOAD_BYTES_DEFAULT as u64 }
@@ -420,7 +560,7 @@ impl Default for DeliveryConfig {
 
 impl Default for RetentionConfig {
     fn default() -> Self {
-        let week = Duration::from_secs(7 * 24 * 3_600);
+        let week = 7 * DAY;
         Self { age: week, bytes: 0, idle_group: week }
     }
 }

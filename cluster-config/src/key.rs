@@ -1,11 +1,11 @@
 //! The names of settings: keys such as `http.port`, and variables such as `TIDINGS_HTTP__PORT`.
 //!
-//! The keys are the fields of [`Config`]. Users choose the names of bridges, as in
-//! `bridge.orders-in.url`, and of options, as in `broker.options.sasl.mechanism`.
+//! The keys are the fields of [`Config`]. Users choose the names of bridges, outboxes and webhooks, as in
+//! `bridge.orders-in.url`, and of options and headers, as in `broker.options.sasl.mechanism`.
 
 use std::sync::LazyLock;
 
-use crate::config::{BridgeConfig, Config, Secret};
+use crate::config::{BridgeConfig, Config, OutboxConfig, Secret, WebhookConfig};
 use crate::file::entries_of;
 
 /// Prefix of all environment variables that are settings.
@@ -14,12 +14,19 @@ pub(crate) const VARIABLE_PREFIX: &str = "TIDINGS_";
 /// Stands for a name that the user chooses.
 const NAME: &str = "NAME";
 
+/// The kinds of tables that users name, as in `[webhook.crm]`.
+const NAMED_KINDS: [&str; 3] = ["bridge", "outbox", "webhook"];
+
 /// All keys, each with its default as it is written in a file.
 static DEFAULTS: LazyLock<Vec<(String, String)>> = LazyLock::new(|| {
-    let (mut config, mut bridge) = (Config::default(), BridgeConfig::default());
-    config.broker.options.insert(NAME.to_owned(), Secret::default());
-    bridge.options.insert(NAME.to_owned(), Secret::default());
+    let options = || [(NAME.to_owned(), Secret::default())].into();
+    let bridge = BridgeConfig { options: options(), ..BridgeConfig::default() };
+    let webhook = WebhookConfig { headers: options(), ..WebhookConfig::default() };
+    let mut config = Config::default();
+    config.broker.options = options();
     config.bridges.insert(NAME.to_owned(), bridge);
+    config.outboxes.insert(NAME.to_owned(), OutboxConfig::default());
+    config.webhooks.insert(NAME.to_owned(), webhook);
     entries_of(&config)
 });
 
@@ -35,10 +42,10 @@ pub fn variable(key: &str) -> String {
 /// The key that a variable sets, or else the most similar variable that exists.
 pub(crate) fn key_of_variable(name: &str) -> Result<String, String> {
     let key = name.strip_prefix(VARIABLE_PREFIX).unwrap_or(name).to_lowercase().replace("__", ".");
-    let key = match bridge_of(&key) {
-        Some(bridge) => {
-            key.replacen(&format!(".{bridge}"), &format!(".{bridge}").replace('_', "-"), 1)
-        }
+    // The names of tables and of headers have hyphens, which a variable cannot have.
+    let key = match named_table(&key) {
+        Some(("webhook", _)) if is_option(&key) => key.replace('_', "-"),
+        Some((_, table)) => key.replacen(table, &table.replace('_', "-"), 1),
         None => key,
     };
     if is_setting(&key) && spell_as_variable(&key) == name {
@@ -54,7 +61,7 @@ pub(crate) fn nearest_key(key: &str) -> String {
 
 /// The tables that contain a key, and then its name. The name of an option can contain dots.
 pub(crate) fn path(key: &str) -> Vec<&str> {
-    key.splitn(if bridge_of(key).is_some() { 4 } else { 3 }, '.').collect()
+    key.splitn(if named_table(key).is_some() { 4 } else { 3 }, '.').collect()
 }
 
 /// The default as it is written in a file; `None` if the key does not exist.
@@ -81,21 +88,34 @@ pub(crate) fn is_table(name: &str) -> bool {
 
 /// Whether the value is a [`Secret`].
 pub(crate) fn is_secret(key: &str) -> bool {
-    key == "credential" || key.ends_with(".token") || key.ends_with(".password") || is_option(key)
+    match *path(key) {
+        [.., "credential" | "token" | "password" | "secret"] | ["outbox" | "webhook", _, "url"] => {
+            true
+        }
+        _ => is_option(key),
+    }
 }
 
 fn is_option(key: &str) -> bool {
-    matches!(*path(key), ["broker", "options", _] | ["bridge", _, "options", _])
+    matches!(
+        *path(key),
+        ["broker", "options", _] | ["bridge", _, "options", _] | ["webhook", _, "headers", _]
+    )
 }
 
-fn bridge_of(key: &str) -> Option<&str> {
-    key.strip_prefix("bridge.")?.split('.').next()
+/// The kind and the name of the key's table, if users name it.
+fn named_table(key: &str) -> Option<(&str, &str)> {
+    let mut parts = key.split('.');
+    parts.next().filter(|kind| NAMED_KINDS.contains(kind)).zip(parts.next())
 }
 
-/// All keys. If `key` belongs to a bridge, the keys of bridges have the name of that bridge.
+/// All keys. If `key` belongs to a named table, the keys of that kind of table have its name.
 fn keys_like(key: &str) -> impl Iterator<Item = String> {
-    let table = format!("bridge.{}", bridge_of(key).unwrap_or(NAME));
-    DEFAULTS.iter().map(move |(known, _)| known.replace(&format!("bridge.{NAME}"), &table))
+    let table = named_table(key);
+    DEFAULTS.iter().map(move |(known, _)| match table {
+        Some((kind, name)) if known.starts_with(kind) => known.replacen(NAME, name, 1),
+        _ => known.clone(),
+    })
 }
 
 fn spell_as_variable(key: &str) -> String {
@@ -119,8 +139,13 @@ mod tests {
     fn reference_file_lists_every_key_with_its_variable_and_default() {
         for (key, default) in DEFAULTS.iter().filter(|(key, _)| !is_option(key)) {
             let name = path(key).pop().unwrap();
-            let comment = if bridge_of(key).is_some() { "# " } else { "" };
-            let variable = variable(&key.replace(NAME, "orders-in"));
+            let (comment, example) = match named_table(key) {
+                Some(("bridge", _)) => ("# ", "orders-in"),
+                Some(("outbox", _)) => ("# ", "catalog"),
+                Some(_) => ("# ", "crm"),
+                None => ("", ""),
+            };
+            let variable = variable(&key.replace(NAME, example));
             let lines = format!("\n# {variable}\n{comment}{name} = {default}\n");
             assert!(REFERENCE.contains(&lines), "reference.toml lacks:{lines}");
         }

@@ -31,6 +31,8 @@ mod source;
 
 mod validate;
 
+mod validate_bridges;
+
 pub mod load;
 
 pub mod otel;

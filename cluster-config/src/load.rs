@@ -11,7 +11,8 @@ use crate::key::{default_of, is_secret, is_setting};
 use crate::nodes::split_address;
 use crate::origin::Origin;
 use crate::source::{FILE_VARIABLE, Setting, from_file, from_variables};
-use crate::validate::{validate, validate_bridges, validate_instance, validate_node};
+use crate::validate::{validate, validate_instance, validate_node};
+use crate::validate_bridges::validate_bridges;
 
 /// Stands for the node's name in paths.
 const NODE_PLACEHOLDER: &str = "{node}";
@@ -394,6 +395,57 @@ mod tests {
         ] {
             let text = complaint(&Options::default(), &[(name, value)]);
             assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    const OUTBOX_AND_WEBHOOK: &str = r#"
+        [outbox.catalog]
+        url = "postgres://relay:sesame@db/catalog"
+        [webhook.my-crm]
+        url = "https://crm.example.com/hooks/sesame"
+        topics = ["users", "orders.*"]
+        secret = "whsec_sesame"
+    "#;
+
+    #[test]
+    fn outboxes_and_webhooks_load_and_hide_their_secrets() {
+        let (_dir, options) = with_file(OUTBOX_AND_WEBHOOK);
+        let set = [
+            ("TIDINGS_WEBHOOK__MY_CRM__HEADERS__X_API_KEY", "sesame"),
+            ("TIDINGS_WEBHOOK__MY_CRM__RETRY_FOR", "forever"),
+            ("TIDINGS_OUTBOX__CATALOG__INBOX_RETENTION", "1m"),
+        ];
+        let loaded = load_from(&options, &variables(&set)).unwrap();
+        let (outbox, webhook) =
+            (&loaded.config.outboxes["catalog"], &loaded.config.webhooks["my-crm"]);
+        assert_eq!(outbox.topics, ["*"]);
+        assert_eq!(outbox.inbox_retention.unwrap().as_secs(), 60);
+        assert_eq!(webhook.topics, ["users", "orders.*"]);
+        assert_eq!((webhook.headers["x-api-key"].expose(), webhook.retry_for), ("sesame", None));
+        assert!(!format!("{loaded:?} {:?}", loaded.rows()).contains("sesame"));
+        let (_dir, options) = with_file(&file_of(&loaded.config));
+        assert_eq!(load_from(&options, &[]).unwrap().config, loaded.config);
+    }
+
+    #[test]
+    fn outboxes_and_webhooks_are_checked() {
+        let (_dir, options) = with_file(OUTBOX_AND_WEBHOOK);
+        for (name, value, expected) in [
+            ("OUTBOX__CATALOG__URL_FILE", "url", "set either url or url_file"),
+            ("OUTBOX__CATALOG__TOPICS", "a*b", "outbox.catalog.topics: \"a*b\""),
+            ("OUTBOX__CATALOG__POLL_INTERVAL", "0s", "0s is not within 1ms to 1m"),
+            ("OUTBOX__MY_CRM__URL", "postgres://db", "[outbox.my-crm] has the same name"),
+            ("BROKER__URL", "nats://a", "cannot run beside [broker]"),
+            ("CONNECT", "a:1", "run only on nodes"),
+            ("WEBHOOK__MY_CRM__URL", "crm/sesame", "webhook.my-crm.url: must be a URL"),
+            ("WEBHOOK__MY_CRM__TOPICS", "", "needs a topic"),
+            ("WEBHOOK__MY_CRM__TOPIC", "a", "did you mean TIDINGS_WEBHOOK__MY_CRM__TOPICS?"),
+            ("WEBHOOK__MY_CRM__TYPES", "order.*", "is not an event type"),
+            ("WEBHOOK__MY_CRM__SECRET", "", "set either secret or secret_file"),
+            ("WEBHOOK__MY_CRM__CONCURRENCY", "0", "0 is not within 1 to 256"),
+        ] {
+            let text = complaint(&options, &[(&format!("TIDINGS_{name}"), value)]);
+            assert!(text.contains(expected) && !text.contains("sesame"), "{text}");
         }
     }
 

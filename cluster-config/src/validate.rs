@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use tidings_types::id::NodeId;
-use tidings_types::limits::{EVENT_BYTES_MAX, ID_BYTES_MAX, SEGMENT_BYTES};
+use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
 use tidings_types::name::TopicName;
 
-use crate::config::{BridgeConfig, BrokerConfig, Config, HttpConfig, NodeConfig, Secret};
+use crate::config::{BrokerConfig, Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
 
@@ -20,11 +19,6 @@ const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
 /// The log is purged in steps of about a segment, so a smaller limit would save no space.
 const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const BRIDGE_NAME_BYTES_MAX: usize = 32;
-/// The limit for names at the broker. Positions that contain these names are ids of events.
-const REMOTE_NAME_BYTES_MAX: usize = 200;
-/// How URLs of brokers can begin.
-const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
 
 /// All violated rules, each with the key to change.
 #[expect(clippy::too_many_lines, reason = "one check for each rule")]
@@ -148,9 +142,10 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
         (config.instances.listen.is_some(), "instances.listen", only_for_nodes()),
         (!config.broker.url.is_empty(), "broker.url", only_for_nodes()),
         (
-            !config.bridges.is_empty(),
+            config.bridge_tables().next().is_some(),
             "connect",
-            "makes this process an instance, and bridges run only on nodes".to_owned(),
+            "makes this process an instance, and bridges, outboxes and webhooks run only on nodes"
+                .to_owned(),
         ),
     ];
     rules
@@ -241,100 +236,6 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         wrong.push(("http.port", reason));
     }
     wrong
-}
-
-/// The violated rules of all bridges.
-pub(crate) fn validate_bridges(config: &Config) -> impl Iterator<Item = (String, String)> {
-    config.bridges.iter().flat_map(|(name, bridge)| {
-        let wrong = validate_bridge(name, bridge).into_iter();
-        wrong.map(move |(key, reason)| (format!("bridge.{name}.{key}"), reason))
-    })
-}
-
-/// The violated rules of one bridge, each with the key to change in its table.
-fn validate_bridge(name: &str, bridge: &BridgeConfig) -> Vec<(&'static str, String)> {
-    let mut wrong = Vec::new();
-    let mut check = |key, holds: bool, reason: String| {
-        if !holds {
-            wrong.push((key, reason));
-        }
-    };
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    // Groups that end in the name of a node belong to that node.
-    let is_node = name.parse::<NodeId>().is_ok();
-    let is_name = (1..=BRIDGE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
-    let is_name = is_name && !is_node;
-    let expected =
-        format!("1 to {BRIDGE_NAME_BYTES_MAX} of a to z, 0 to 9 and hyphens, and not a node");
-    check("url", is_name, format!("{name:?} is not a name of a bridge: {expected}"));
-    let scheme = bridge.scheme();
-    let is_url = |url: &str| {
-        // Kafka's servers are usually listed after one scheme.
-        let server = url.strip_prefix(scheme).and_then(|rest| rest.strip_prefix("://"));
-        server.or((scheme == "kafka").then_some(url)).is_some_and(|server| !server.is_empty())
-    };
-    let has_url = SCHEMES.contains(&scheme) && bridge.url.split(',').all(|url| is_url(url.trim()));
-    let url = if bridge.url.contains('@') { "a URL with a password" } else { &bridge.url };
-    check("url", has_url, format!("{url:?} is not a URL such as nats://host:port"));
-    let has_secret = bridge.url.contains('@');
-    check(
-        "url",
-        !has_secret,
-        "set user and password by themselves, so that they stay secret".to_owned(),
-    );
-    let (reads, writes) = (!bridge.read.is_empty(), !bridge.write.is_empty());
-    check("read", reads != writes, "set either read or write".to_owned());
-    for (key, name) in [("read", &bridge.read), ("write", &bridge.write)] {
-        if let Err(expected) = check_remote_name(scheme, key == "read", name) {
-            check(key, false, format!("{name:?} is not {expected}"));
-        }
-    }
-    let is_nats_out = ["nats", "tls"].contains(&scheme) && writes;
-    check(
-        "atomic",
-        is_nats_out || !bridge.atomic,
-        "only bridges that write to NATS have it".to_owned(),
-    );
-    let has_credentials = !["kafka", "amqp", "amqps"].contains(&scheme);
-    check(
-        "credentials_file",
-        has_credentials || bridge.credentials_file.as_os_str().is_empty(),
-        "only bridges to NATS have it; set user and password".to_owned(),
-    );
-    let has_options = scheme == "kafka" || bridge.options.is_empty();
-    check("options", has_options, "only bridges to Kafka have options".to_owned());
-    let is_type = bridge.r#type.len() <= ID_BYTES_MAX;
-    let is_type = is_type && bridge.r#type.bytes().all(|byte| byte.is_ascii_graphic());
-    check("type", is_type, format!("{:?} is not an event type", bridge.r#type));
-    let topic = TopicName::new(&bridge.topic);
-    let reason = match topic.err() {
-        Some(_) if bridge.topic.is_empty() => "must be set: the topic in tidings".to_owned(),
-        error => error.map(|it| it.to_string()).unwrap_or_default(),
-    };
-    check("topic", reason.is_empty(), reason);
-    wrong
-}
-
-/// Checks the name of a stream, topic, subject, queue or exchange, or describes a valid name.
-fn check_remote_name(scheme: &str, is_read: bool, name: &str) -> Result<(), &'static str> {
-    let is_short = name.len() <= REMOTE_NAME_BYTES_MAX && !name.contains('\0');
-    let is_graphic = name.bytes().all(|byte| byte.is_ascii_graphic());
-    let has_any = |chars: &[char]| name.contains(chars);
-    let (is_valid, expected) = match scheme {
-        "kafka" => {
-            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-            (name.bytes().all(is_allowed), "a topic of Kafka")
-        }
-        "amqp" | "amqps" => (true, "the name of a queue or an exchange"),
-        _ if is_read => {
-            (is_graphic && !has_any(&['.', '/', '\\', '*', '>']), "the name of a stream")
-        }
-        _ => {
-            let has_empty_token = !name.is_empty() && name.split('.').any(str::is_empty);
-            (is_graphic && !has_any(&['*', '>']) && !has_empty_token, "a subject")
-        }
-    };
-    if is_valid && is_short { Ok(()) } else { Err(expected) }
 }
 
 fn is_token(token: &Secret) -> bool {

@@ -78,6 +78,31 @@ impl SettingValue for Duration {
     }
 }
 
+/// A duration, or `forever`.
+impl SettingValue for Option<Duration> {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "forever" => Ok(None),
+            _ => parse_duration(text).map(Some).map_err(|why| format!("{why}; or write forever")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        self.map_or_else(|| "forever".to_owned(), show_duration)
+    }
+}
+
+/// A list: `users,orders.*`.
+impl SettingValue for Vec<String> {
+    fn parse(text: &str) -> Result<Self, String> {
+        Ok(items(text).map(str::to_owned).collect())
+    }
+
+    fn show(&self) -> impl Serialize {
+        self
+    }
+}
+
 impl SettingValue for PathBuf {
     fn parse(text: &str) -> Result<Self, String> {
         Ok(text.into())
@@ -134,8 +159,7 @@ impl SettingValue for BTreeMap<NodeId, String> {
 /// Topics with their names at a broker, where the names differ: `users,orders=ORDERS`.
 impl SettingValue for BTreeMap<String, String> {
     fn parse(text: &str) -> Result<Self, String> {
-        let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-        let names = items.map(|item| item.split_once('=').unwrap_or((item, item)));
+        let names = items(text).map(|item| item.split_once('=').unwrap_or((item, item)));
         Ok(names.map(|(name, there)| (name.trim().to_owned(), there.trim().to_owned())).collect())
     }
 
@@ -146,4 +170,8 @@ impl SettingValue for BTreeMap<String, String> {
         };
         self.iter().map(show).collect::<Vec<_>>().join(",")
     }
+}
+
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

@@ -119,13 +119,15 @@ fn spec(name: String, config: BridgeConfig) -> Result<ServiceSpec> {
         #[cfg(feature = "kafka")]
         "kafka" => match kafka::check(&config) {
             Ok(()) => Ok(bridge_service::<kafka::KafkaReader, kafka::KafkaWriter>(name, config)),
-            Err(reason) => Err(Error::Bridge { name, reason }),
+            Err(reason) => Err(Error::Bridge { table: format!("bridge.{name}"), reason }),
         },
         #[cfg(feature = "rabbitmq")]
         "amqp" | "amqps" => {
             Ok(bridge_service::<rabbitmq::RabbitReader, rabbitmq::RabbitWriter>(name, config))
         }
-        scheme => Err(Error::Bridge { name, reason: missing_feature(scheme) }),
+        scheme => {
+            Err(Error::Bridge { table: format!("bridge.{name}"), reason: missing_feature(scheme) })
+        }
     }
 }
 

@@ -58,11 +58,11 @@ pub enum Error {
         /// The system's error.
         source: io::Error,
     },
-    /// A bridge of the configuration cannot run in this program.
-    #[error("bridge.{name}: {reason}")]
+    /// A bridge, an outbox or a webhook of the configuration cannot run in this program.
+    #[error("{table}: {reason}")]
     Bridge {
-        /// Name of the bridge.
-        name: String,
+        /// Its table in the configuration, such as `webhook.crm`.
+        table: String,
         /// Why it cannot run.
         reason: String,
     },

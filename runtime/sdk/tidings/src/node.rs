@@ -282,15 +282,15 @@ impl Node {
     /// - [`Error::Credential`] if the credential of an instance is malformed.
     /// - [`Error::Tracing`] if the variables of OpenTelemetry are invalid.
     /// - `Error::Http` if the HTTP address cannot be used.
-    /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker that this program
-    ///   cannot use.
+    /// - [`Error::Bridge`] or [`Error::Broker`] if the configuration names a broker, an outbox or a
+    ///   webhook that this program cannot use.
     pub async fn start(self) -> Result<Running> {
         self.probes?;
         #[cfg(feature = "otel")]
         crate::otel::start().map_err(Error::Tracing)?;
-        if let Some(name) = self.config.bridges.keys().next().cloned() {
+        if let Some((kind, name)) = self.config.bridge_tables().next() {
             let reason = "this program runs no bridges; add `.bridges()?` to its node".to_owned();
-            return Err(Error::Bridge { name, reason });
+            return Err(Error::Bridge { table: format!("{kind}.{name}"), reason });
         }
         if !self.config.broker.url.is_empty() {
             let reason = "this program connects to no broker; add `.bridges()?` to its node";

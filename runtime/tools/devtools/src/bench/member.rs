@@ -27,7 +27,7 @@ pub struct Args {
 pub(crate) fn run(args: Args) -> Result<(), CliError> {
     let mut loaded = tidings_config::load(tidings_config::load::Options::default())?;
     process::start_logging(&loaded, LOG_LEVEL)?;
-    loaded.config.bridges.clear();
+    loaded.config.clear_bridge_tables();
     process::run(async {
         let mut signal = ShutdownSignal::listen(EXIT_TIMEOUT)?;
         let (node, tally) = (Node::with(loaded.config), SharedTally::default());

@@ -62,7 +62,7 @@ impl BenchNode {
         let mut config: Config = loaded.config;
         config.node.data_dir = dir.path().to_owned();
         config.http.port = 0;
-        config.bridges.clear();
+        config.clear_bridge_tables();
         let of_others = handlers.filter(|handlers| handlers.is_slow());
         let mut others = Vec::new();
         if n_nodes > 1 {

@@ -49,7 +49,7 @@ pub fn run(args: Args) -> Result<(), CliError> {
     process::start_logging(&loaded, "error")?;
     process::run(async move {
         let mut config = loaded.config;
-        config.bridges.clear();
+        config.clear_bridge_tables();
         if !matches!(args.services, Services::Events { broker: true, .. }) {
             config.broker = BrokerConfig::default();
         }

@@ -1,0 +1,193 @@
+//! Rules for the tables that a node runs as bridges: `[bridge.NAME]`, `[outbox.NAME]` and `[webhook.NAME]`.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use tidings_types::credential::TopicPattern;
+use tidings_types::id::NodeId;
+use tidings_types::limits::ID_BYTES_MAX;
+use tidings_types::name::TopicName;
+
+use crate::config::{BridgeConfig, Config, OutboxConfig, Secret, WebhookConfig};
+use crate::quantity::show_duration;
+
+const BRIDGE_NAME_BYTES_MAX: usize = 32;
+/// The limit for names at the broker. Positions that contain these names are ids of events.
+const REMOTE_NAME_BYTES_MAX: usize = 200;
+/// How URLs of brokers can begin.
+const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
+const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
+const WEBHOOK_TIMEOUTS: RangeInclusive<Duration> =
+    Duration::from_millis(10)..=Duration::from_secs(300);
+/// Each open request takes a worker and a socket.
+const CONCURRENCY_MAX: u16 = 256;
+
+/// Takes a key of one table, whether its rule holds, and the reason if it does not.
+type Check<'a> = &'a mut dyn FnMut(&str, bool, String);
+
+/// The violated rules of all these tables, each with the key to change.
+pub(crate) fn validate_bridges(config: &Config) -> Vec<(String, String)> {
+    let mut wrong = Vec::new();
+    for (kind, name) in config.bridge_tables() {
+        let check = &mut |key: &str, holds: bool, reason: String| {
+            if !holds {
+                wrong.push((format!("{kind}.{name}.{key}"), reason));
+            }
+        };
+        validate_name(config, kind, name, check);
+        let bridge = config.bridges.get(name);
+        match (kind, bridge, config.outboxes.get(name), config.webhooks.get(name)) {
+            ("bridge", Some(bridge), _, _) => validate_bridge(bridge, check),
+            ("outbox", _, Some(outbox), _) => validate_outbox(config, outbox, check),
+            ("webhook", _, _, Some(webhook)) => validate_webhook(webhook, check),
+            _ => unreachable!("{kind}.{name} is one of the tables"),
+        }
+    }
+    wrong
+}
+
+fn validate_name(config: &Config, kind: &str, name: &str, check: Check<'_>) {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    // Groups that end in the name of a node belong to that node.
+    let is_node = name.parse::<NodeId>().is_ok();
+    let is_name = (1..=BRIDGE_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    let expected =
+        format!("1 to {BRIDGE_NAME_BYTES_MAX} of a to z, 0 to 9 and hyphens, and not a node");
+    check("url", is_name && !is_node, format!("{name:?} is not a name: {expected}"));
+    if let Some((first, _)) = config.bridge_tables().find(|(_, other)| *other == name) {
+        check(
+            "url",
+            first == kind,
+            format!("[{first}.{name}] has the same name; rename one of them"),
+        );
+    }
+}
+
+fn validate_outbox(config: &Config, outbox: &OutboxConfig, check: Check<'_>) {
+    check(
+        "url",
+        is_one_set(&outbox.url, &outbox.url_file),
+        "set either url or url_file".to_owned(),
+    );
+    let reason = "an outbox publishes to the log of tidings, so it cannot run beside [broker]";
+    check("url", config.broker.url.is_empty(), reason.to_owned());
+    validate_topics(&outbox.topics, check);
+    validate_duration("poll_interval", outbox.poll_interval, &POLL_INTERVALS, check);
+    let reason = "an inbox that keeps no rows recognises no duplicates; write forever for no limit";
+    check("inbox_retention", outbox.inbox_retention != Some(Duration::ZERO), reason.to_owned());
+}
+
+fn validate_webhook(webhook: &WebhookConfig, check: Check<'_>) {
+    let is_url = matches!(webhook.url.expose().split_once("://"), Some(("http" | "https", _)));
+    check("url", is_url, "must be a URL such as https://example.com/hooks".to_owned());
+    validate_topics(&webhook.topics, check);
+    for kind in &webhook.types {
+        let reason = format!("{kind:?} is not an event type such as order.paid.v1");
+        check("types", is_type(kind) && !kind.contains('*'), reason);
+    }
+    let reason = "set either secret or secret_file; `tidings webhook secret` makes a secret";
+    check("secret", is_one_set(&webhook.secret, &webhook.secret_file), reason.to_owned());
+    validate_duration("timeout", webhook.timeout, &WEBHOOK_TIMEOUTS, check);
+    check(
+        "concurrency",
+        (1..=CONCURRENCY_MAX).contains(&webhook.concurrency),
+        format!("{} is not within 1 to {CONCURRENCY_MAX}", webhook.concurrency),
+    );
+}
+
+fn validate_topics(topics: &[String], check: Check<'_>) {
+    let reason = "needs a topic such as orders, or a pattern such as orders.*";
+    check("topics", !topics.is_empty(), reason.to_owned());
+    for topic in topics {
+        if let Err(error) = topic.parse::<TopicPattern>() {
+            check("topics", false, format!("{topic:?}: {error}"));
+        }
+    }
+}
+
+fn validate_duration(
+    key: &str,
+    value: Duration,
+    range: &RangeInclusive<Duration>,
+    check: Check<'_>,
+) {
+    let [shown, min, max] = [value, *range.start(), *range.end()].map(show_duration);
+    check(key, range.contains(&value), format!("{shown} is not within {min} to {max}"));
+}
+
+fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
+    let scheme = bridge.scheme();
+    let is_url = |url: &str| {
+        // Kafka's servers are usually listed after one scheme.
+        let server = url.strip_prefix(scheme).and_then(|rest| rest.strip_prefix("://"));
+        server.or((scheme == "kafka").then_some(url)).is_some_and(|server| !server.is_empty())
+    };
+    let has_url = SCHEMES.contains(&scheme) && bridge.url.split(',').all(|url| is_url(url.trim()));
+    let url = if bridge.url.contains('@') { "a URL with a password" } else { &bridge.url };
+    check("url", has_url, format!("{url:?} is not a URL such as nats://host:port"));
+    let has_secret = bridge.url.contains('@');
+    check(
+        "url",
+        !has_secret,
+        "set user and password by themselves, so that they stay secret".to_owned(),
+    );
+    let (reads, writes) = (!bridge.read.is_empty(), !bridge.write.is_empty());
+    check("read", reads != writes, "set either read or write".to_owned());
+    for (key, name) in [("read", &bridge.read), ("write", &bridge.write)] {
+        if let Err(expected) = check_remote_name(scheme, key == "read", name) {
+            check(key, false, format!("{name:?} is not {expected}"));
+        }
+    }
+    let is_nats_out = ["nats", "tls"].contains(&scheme) && writes;
+    check(
+        "atomic",
+        is_nats_out || !bridge.atomic,
+        "only bridges that write to NATS have it".to_owned(),
+    );
+    let has_credentials = !["kafka", "amqp", "amqps"].contains(&scheme);
+    check(
+        "credentials_file",
+        has_credentials || bridge.credentials_file.as_os_str().is_empty(),
+        "only bridges to NATS have it; set user and password".to_owned(),
+    );
+    let has_options = scheme == "kafka" || bridge.options.is_empty();
+    check("options", has_options, "only bridges to Kafka have options".to_owned());
+    check("type", is_type(&bridge.r#type), format!("{:?} is not an event type", bridge.r#type));
+    let topic = TopicName::new(&bridge.topic);
+    let reason = match topic.err() {
+        Some(_) if bridge.topic.is_empty() => "must be set: the topic in tidings".to_owned(),
+        error => error.map(|it| it.to_string()).unwrap_or_default(),
+    };
+    check("topic", reason.is_empty(), reason);
+}
+
+/// Checks the name of a stream, topic, subject, queue or exchange, or describes a valid name.
+fn check_remote_name(scheme: &str, is_read: bool, name: &str) -> Result<(), &'static str> {
+    let is_short = name.len() <= REMOTE_NAME_BYTES_MAX && !name.contains('\0');
+    let is_graphic = name.bytes().all(|byte| byte.is_ascii_graphic());
+    let has_any = |chars: &[char]| name.contains(chars);
+    let (is_valid, expected) = match scheme {
+        "kafka" => {
+            let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+            (name.bytes().all(is_allowed), "a topic of Kafka")
+        }
+        "amqp" | "amqps" => (true, "the name of a queue or an exchange"),
+        _ if is_read => {
+            (is_graphic && !has_any(&['.', '/', '\\', '*', '>']), "the name of a stream")
+        }
+        _ => {
+            let has_empty_token = !name.is_empty() && name.split('.').any(str::is_empty);
+            (is_graphic && !has_any(&['*', '>']) && !has_empty_token, "a subject")
+        }
+    };
+    if is_valid && is_short { Ok(()) } else { Err(expected) }
+}
+
+fn is_type(text: &str) -> bool {
+    text.len() <= ID_BYTES_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+fn is_one_set(value: &Secret, file: &Path) -> bool {
+    value.is_empty() != file.as_os_str().is_empty()
+}
