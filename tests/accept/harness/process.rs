@@ -23,6 +23,11 @@ impl Folder {
         Self(tempfile::tempdir().unwrap())
     }
 
+    /// A folder that another user can reach, wherever `TMPDIR` points.
+    pub(crate) fn public() -> Self {
+        Self(tempfile::tempdir_in("/tmp").unwrap())
+    }
+
     pub(crate) fn path(&self) -> &Path {
         self.0.path()
     }
