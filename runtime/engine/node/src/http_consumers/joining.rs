@@ -17,8 +17,9 @@ use crate::handle::NodeHandle;
 use crate::http_consumers::request::{Consumer, Hosting, LeaseError};
 use crate::lifecycle::hosted_instance::{ClientIdentity, HostedInstance};
 
-/// After this time, a service that has stopped has usually left its group.
-const LEAVE_DELAY: Duration = Duration::from_secs(1);
+/// The pauses between the attempts to delete the group of a service that has stopped. The service must leave its
+/// group first, which usually takes less than a second.
+const REMOVAL_PAUSES_SECS: [u64; 7] = [1, 1, 2, 4, 8, 16, 32];
 /// How long the group of a broadcast service waits for a client that has gone without a word.
 const OWN_GROUP_KEPT: Duration = Duration::from_secs(600);
 
@@ -128,8 +129,10 @@ pub(super) async fn leave_idle(node: &NodeHandle, instance: &NodeHandle, group: 
 /// Deletes the group of a broadcast service. A client that has not stopped may return, also at another node, and then
 /// its group stays. If this node ends first, the group expires like every idle group.
 pub(super) async fn remove_own_group(node: NodeHandle, name: GroupName, has_stopped: bool) {
-    for unused_for in has_stopped.then_some(Duration::ZERO).into_iter().chain([OWN_GROUP_KEPT]) {
-        sleep(LEAVE_DELAY + unused_for.mul_f32(1.1)).await;
+    let early = REMOVAL_PAUSES_SECS.map(|secs| (Duration::from_secs(secs), Duration::ZERO));
+    let late = (OWN_GROUP_KEPT.mul_f32(1.1), OWN_GROUP_KEPT);
+    for (pause, unused_for) in early.into_iter().filter(|_| has_stopped).chain([late]) {
+        sleep(pause).await;
         let name = name.clone();
         let found = async {
             node.catch_up().await.ok()?;

@@ -286,28 +286,33 @@ fn an_event_that_crashes_its_clients_takes_no_other_event_with_it() {
     assert_eq!([12, 13, 14].map(is_dead), [false, true, false]);
 }
 
-/// Together, the events are several times as large as the window of the relay.
-#[test]
-#[ignore = "takes seconds"]
-fn large_events_reach_the_clients_of_a_follower() {
-    let nodes = Served::start_cluster();
-    let follower = nodes.iter().find(|it| !it.admin.node().is_leader()).unwrap();
-    let clients = ["a", "b", "c"].map(|id| Client::new(follower, id, json!({"broadcast": true})));
-    clients.iter().for_each(|client| drop(client.ask()));
-    let event = json!({"type": "a.v1", "data": "x".repeat(800_000)}).to_string();
-    (0..6).for_each(|_| assert_eq!(follower.post(EVENTS, &event).status, 201));
-    thread::scope(|scope| {
-        for client in &clients {
-            scope.spawn(|| {
-                let mut n_events = 0;
-                while n_events < 6 {
-                    let lease = client.lease();
-                    client.report_all(&lease, &ack());
-                    n_events += events(&lease).len();
-                }
-                client.say("stopped");
-            });
-        }
-    });
-    wait_for(follower, "/v1/groups", |groups| *groups == json!([]));
+mod alone {
+    use super::*;
+
+    /// Together, the events are several times as large as the window of the relay.
+    #[test]
+    #[ignore = "takes seconds"]
+    fn large_events_reach_the_clients_of_a_follower() {
+        let nodes = Served::start_cluster();
+        let follower = nodes.iter().find(|it| !it.admin.node().is_leader()).unwrap();
+        let clients =
+            ["a", "b", "c"].map(|id| Client::new(follower, id, json!({"broadcast": true})));
+        clients.iter().for_each(|client| drop(client.ask()));
+        let event = json!({"type": "a.v1", "data": "x".repeat(800_000)}).to_string();
+        (0..6).for_each(|_| assert_eq!(follower.post(EVENTS, &event).status, 201));
+        thread::scope(|scope| {
+            for client in &clients {
+                scope.spawn(|| {
+                    let mut n_events = 0;
+                    while n_events < 6 {
+                        let lease = client.lease();
+                        client.report_all(&lease, &ack());
+                        n_events += events(&lease).len();
+                    }
+                    client.say("stopped");
+                });
+            }
+        });
+        wait_for(follower, "/v1/groups", |groups| *groups == json!([]));
+    }
 }
