@@ -254,4 +254,6 @@ pub enum CommandReply {
     },
     /// The events are scheduled, except for these duplicates.
     Scheduled(Vec<Duplicate>),
+    /// The events of a source are stored, except for this number of duplicates.
+    Appended { n_duplicates: u64 },
 }

@@ -248,6 +248,8 @@ pub const POISON_EVENTS_MAX: usize = 10_000;
 pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 /// Topics in a cluster.
 pub const TOPICS_MAX: usize = 10_000;
+/// Sources outside the cluster, such as outboxes, whose positions the log keeps.
+pub const SOURCES_MAX: usize = 10_000;
 /// Groups in a cluster.
 pub const GROUPS_MAX: usize = 10_000;
 /// Subscriptions of one group.

@@ -20,6 +20,7 @@ pub mod publish;
 pub mod reader;
 pub mod reports;
 mod schemas;
+pub mod sources;
 pub mod test_time;
 pub mod waits;
 

@@ -367,7 +367,7 @@ mod tests {
         let bytes = disk.bytes(&path(3)).unwrap();
         assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 32 + 3 * 40 + 3 * 8);
         assert_eq!(bytes[..4], *b"TIDX");
-        assert_eq!(bytes[8..16], *b"\x0b\0\0\0\x07\0\0\0");
+        assert_eq!(bytes[8..16], *b"\x0c\0\0\0\x07\0\0\0");
         assert_eq!(bytes[64..80], *b"\x03\0\0\0\x02\0\0\0\x02\0\0\0\x03\0\0\0");
         let section =
             b"\0\0\0\0\0\0\0\0\x80\x12\x01\0\0\0\0\0\x18\0\0\0\x63\0\0\0\x03\0\0\0\0\0\0\0";

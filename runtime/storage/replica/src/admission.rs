@@ -73,9 +73,10 @@ fn need(proposal: &Proposal) -> Need {
 fn need_of(command: &Command) -> Need {
     match command {
         Command::AddDeadLetter { .. } | Command::AddDeadLetterEmitting { .. } => Need::DeadLetter,
-        Command::Schedule { .. } | Command::EditDeadLetter { .. } | Command::Redrive { .. } => {
-            Need::Growth
-        }
+        Command::Schedule { .. }
+        | Command::AppendFromSource { .. }
+        | Command::EditDeadLetter { .. }
+        | Command::Redrive { .. } => Need::Growth,
         Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
         Command::FireTimers { .. } => Need::Delivery,
         Command::Checkpoint
@@ -153,6 +154,10 @@ fn writer_of(proposal: &Proposal) -> Option<(Writer, bool)> {
         SectionKind::Command => match Command::parse(&body).ok()? {
             Command::Schedule { records } => {
                 return Some((Writer::Topic(Records::parse(records.into()).ok()?.topic), true));
+            }
+            Command::AppendFromSource { sections, .. } => {
+                let mut sections = sections.into_iter().flat_map(Records::parse);
+                return Some((Writer::Topic(sections.find(Records::is_scheduled)?.topic), true));
             }
             Command::RemoveScheduled { .. } => return Some((Writer::Releaser, true)),
             Command::AddDeadLetter { dead_letter, .. }

@@ -20,6 +20,8 @@ mod purge;
 
 mod scheduled;
 
+mod sources;
+
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Holder;

@@ -98,6 +98,9 @@ mod faults_test;
 mod duplicates_test;
 
 #[cfg(test)]
+mod sources_test;
+
+#[cfg(test)]
 mod requests_test;
 
 #[cfg(test)]

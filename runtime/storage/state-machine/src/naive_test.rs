@@ -524,6 +524,7 @@ impl Model {
             Command::ChangeCredential { .. }
             | Command::OnBehalfOf { .. }
             | Command::CountPublished { .. }
+            | Command::AppendFromSource { .. }
             | Command::OpenInstance { .. }
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")

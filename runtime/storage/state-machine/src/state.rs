@@ -37,6 +37,8 @@ pub struct StateMachine {
     pub(crate) topics: Topics,
     pub(crate) producers: Producers,
     pub(crate) recent_ids: RecentIds,
+    /// The position in each source outside the cluster, up to which its events are stored.
+    pub(crate) sources: Arc<BTreeMap<String, u64>>,
     pub(crate) requests: RequestTable,
     /// `None` unless the cluster was restored or recovered.
     pub(crate) ancestry: Option<Arc<Ancestry>>,
@@ -101,6 +103,11 @@ impl StateMachine {
     pub fn common_end(&self, cluster: &str, topic: TopicId) -> Option<Offset> {
         let ancestry = self.ancestry.as_ref().filter(|it| it.cluster == cluster)?;
         Some(ancestry.ends.get(&topic).copied().unwrap_or_default())
+    }
+
+    /// The position up to which the events of a source are stored; 0 for an unknown source.
+    pub fn source_position(&self, source: &str) -> u64 {
+        self.sources.get(source).copied().unwrap_or_default()
     }
 
     /// Whether this group exists, and these permissions do not cover it.

@@ -9,7 +9,7 @@ use crate::limits::{
     ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
     CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX,
     GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
-    SCHEMA_BYTES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -207,6 +207,11 @@ pub enum Refused {
          the topic again"
     )]
     TopicLeft { topic: TopicName },
+    /// Another reader has stored events of the source, or this batch was stored before.
+    #[error("the batch does not continue its source, which is at position {position}")]
+    SourceMoved { position: u64 },
+    #[error("limit of {SOURCES_MAX} sources reached")]
+    TooManySources,
 }
 
 impl DiskShares {
@@ -248,12 +253,14 @@ impl Refused {
             | Self::NoSuchDeadLetter { .. }
             | Self::NoSuchOffset { .. }
             | Self::ScheduleChanged
+            | Self::SourceMoved { .. }
             | Self::NoSuchType
             | Self::NoSuchCredential { .. }
             | Self::Outcome(_)
             | Self::OutdatedJoin { .. } => RetryClass::AfterRefresh,
             Self::TooManyTopics
             | Self::TooManyGroups
+            | Self::TooManySources
             | Self::TooManySubscriptions
             | Self::TooManyTypes
             | Self::StaleIncarnation

@@ -2,6 +2,7 @@
 //!
 //! Variant numbers are persisted: variants may only be added at the end.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
@@ -247,6 +248,19 @@ pub enum Command {
     /// Counts the events of an HTTP request towards the publish rate of a credential. It never reaches the log:
     /// the leader replies at once.
     CountPublished { credential: CredentialName, n_events: u32 },
+    /// Stores events that were read from a source outside the cluster, and the new position in that source, in one
+    /// step. So no event is stored twice, however late a reader repeats it.
+    AppendFromSource {
+        /// Names the source, in at most [`ID_BYTES_MAX`](crate::limits::ID_BYTES_MAX) bytes.
+        source: String,
+        /// The command is refused unless this is the stored position. A new source has the position 0.
+        after: u64,
+        /// The new position, which must be higher.
+        through: u64,
+        /// Records sections, which may be marked as scheduled. It must be the last field: the log reads them from
+        /// the end of the command.
+        sections: Vec<Bytes>,
+    },
 }
 
 /// A change to one credential. The order is persisted.

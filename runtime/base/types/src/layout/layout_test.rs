@@ -186,6 +186,9 @@ fn scheduled() -> impl Strategy<Value = ScheduledRef> {
 fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
         content().prop_map(|records| Command::Schedule { records }),
+        (any::<(String, u64, u64)>(), content()).prop_map(|((source, after, through), section)| {
+            Command::AppendFromSource { source, after, through, sections: vec![section.into()] }
+        }),
         (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
             |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
         ),
@@ -396,6 +399,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::RetractCrash { .. } => 35,
         Command::OnBehalfOf { .. } => 36,
         Command::CountPublished { .. } => 37,
+        Command::AppendFromSource { .. } => 38,
     }
 }
 

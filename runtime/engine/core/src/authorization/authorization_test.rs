@@ -216,6 +216,12 @@ fn an_instance_runs_only_its_own_commands() {
         Command::ReportCrash { events: Vec::new() },
         Command::RetractCrash { events: Vec::new() },
         Command::CancelScheduled { topic: PRIVATE, id: String::new(), key: None },
+        Command::AppendFromSource {
+            source: "shop".to_owned(),
+            after: 0,
+            through: 1,
+            sections: Vec::new(),
+        },
         Command::RemoveScheduled {
             read_at: LogIndex::ZERO,
             events: Vec::new(),

@@ -70,6 +70,13 @@ impl BridgeStatus {
         report.succeed(wall_ms);
     }
 
+    /// This node leaves the copying to another node, so its own state no longer describes the bridge.
+    pub fn stand_by(&self, wall_ms: u64) {
+        let mut report = self.lock();
+        (report.info.lag, report.has_succeeded, report.is_recurring) = (None, false, false);
+        report.set_state("idle", wall_ms);
+    }
+
     /// The broker cannot be reached, or fails a request.
     pub fn failed(&self, reason: &str, wall_ms: u64) {
         let mut report = self.lock();

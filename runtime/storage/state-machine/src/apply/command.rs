@@ -20,7 +20,7 @@ use tidings_types::timer::TIMER_TYPE;
 
 use super::{
     apply_dead_letter, apply_reaction, dead_letters, keyed_state, losses, patterns, purge,
-    scheduled,
+    scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::state::StateMachine;
@@ -167,6 +167,10 @@ fn execute(
         Command::FireTimers { group, index_keys, records } => {
             let section = last_sections(at, body, &[records]).pop().expect("one for each section");
             keyed_state::fire_timers(state, (group, index_keys), section, effects)
+        }
+        Command::AppendFromSource { source, after, through, sections } => {
+            let sections = last_sections(at, body, &sections);
+            sources::append(state, (source, after, through), sections, effects)
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {
@@ -559,14 +563,13 @@ const LENGTH_BYTES: usize = 8;
 
 /// The records sections at the end of a command that starts at `at`, each with its own start. They
 /// share the memory of the command.
-fn last_sections(at: u32, body: &Bytes, sections: &[Vec<u8>]) -> Vec<(u32, Bytes)> {
-    let n_bytes = |section: &Vec<u8>| LENGTH_BYTES + section.len();
-    let mut start = body.len() - sections.iter().map(n_bytes).sum::<usize>();
-    let place = |section: &Vec<u8>| {
-        start += LENGTH_BYTES;
-        let first = start;
-        start += section.len();
+fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<(u32, Bytes)> {
+    let lengths = sections.iter().map(|section| section.as_ref().len());
+    let mut start = body.len() - lengths.clone().map(|len| LENGTH_BYTES + len).sum::<usize>();
+    let place = |len: usize| {
+        let first = start + LENGTH_BYTES;
+        start = first + len;
         (at + first as u32, body.slice(first..start))
     };
-    sections.iter().map(place).collect()
+    lengths.map(place).collect()
 }

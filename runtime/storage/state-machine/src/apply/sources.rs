@@ -1,0 +1,54 @@
+//! Applies the command that stores the events of a source together with its position.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::layout::records::Records;
+use tidings_types::limits::{ID_BYTES_MAX, SOURCES_MAX};
+
+use super::{append_records, check_topic_records, scheduled};
+use crate::state::StateMachine;
+
+/// Moves a source from the position `after` to the position `through`, and appends or schedules the sections, each
+/// with its start in the entry's data.
+///
+/// # Errors
+/// If the source has another position, or one of the sections cannot be stored. Nothing is changed.
+pub(super) fn append(
+    state: &mut StateMachine,
+    (source, after, through): (String, u64, u64),
+    sections: Vec<(u32, Bytes)>,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let position = state.source_position(&source);
+    if through <= after || ID_BYTES_MAX < source.len() {
+        return Err(Refused::Malformed);
+    } else if position != after {
+        return Err(Refused::SourceMoved { position });
+    } else if position == 0 && SOURCES_MAX <= state.sources.len() {
+        return Err(Refused::TooManySources);
+    }
+    let checked = sections.iter().map(|(_, section)| check(state, section));
+    let checked = checked.collect::<Result<Vec<_>, _>>()?;
+    let mut n_duplicates = 0;
+    for (records, (at, section)) in checked.iter().zip(sections) {
+        let duplicates = if records.is_scheduled() {
+            scheduled::add_without_duplicates(state, (records, None), section, effects)
+        } else {
+            append_records(state, at, (records, None), section, effects).1
+        };
+        n_duplicates += duplicates.len() as u64;
+    }
+    Arc::make_mut(&mut state.sources).insert(source, through);
+    Ok(CommandReply::Appended { n_duplicates })
+}
+
+fn check(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {
+    let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+    check_topic_records(state, &records)?;
+    records.check().map_err(|_| Refused::Malformed)?;
+    state.schedule.check_room(&records, false)?;
+    state.disk_shares.check_topic(records.topic, records.is_scheduled())?;
+    Ok(records)
+}
