@@ -66,7 +66,7 @@ use crate::shared::topics::TopicTable;
 use crate::shared::turns::Turns;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::observer::Observer;
-use crate::time::clock::SkippingClock;
+use crate::time::clock::{SkippingClock, TestSource};
 use crate::time::clock_agreement::ClockStatus;
 use crate::time::cluster_time::ClusterTime;
 
@@ -132,6 +132,8 @@ pub(crate) struct Shared {
     pub(crate) instances_address: OnceLock<SocketAddr>,
     /// The source of `clock`, if this node is in test mode.
     pub(crate) test_clock: OnceLock<Arc<SkippingClock>>,
+    /// That clock does not jump while events of this source are under way.
+    pub(crate) test_source: OnceLock<Box<dyn TestSource>>,
     /// Scales the member leases; `None` if no other process can run a group.
     pub(crate) timeout_factor: Option<u32>,
     /// The latest error of an instance, for its report.

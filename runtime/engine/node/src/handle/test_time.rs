@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::CallError;
 use crate::handle::NodeHandle;
 use crate::time::clock::SkippingClock;
+pub use crate::time::clock::{SourceCheck, TestSource};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A hundred years, which keeps all times in the range that the API can show.
@@ -40,6 +41,11 @@ pub enum AdvanceError {
 }
 
 impl NodeHandle {
+    /// Makes [`NodeHandle::advance_time`] wait for the events of a source. Only the first call has an effect.
+    pub fn set_test_source(&self, source: Box<dyn TestSource>) {
+        self.shared.test_source.get_or_init(|| source);
+    }
+
     /// Skips this much time, with a stop for each timer, retry and scheduled event. Returns once the node is idle.
     ///
     /// # Errors
@@ -54,8 +60,7 @@ impl NodeHandle {
         loop {
             // The actor's own timer knows nothing of a jump.
             self.commands.tell(Input::Wake);
-            let clock = Arc::clone(clock);
-            let next = self.commands.inspect(move |it| skip_idle_time(it, &clock, left)).await?;
+            let (next, obstacle) = self.skip_towards_work(clock, left).await?;
             if next.after.is_zero() {
                 sleep(POLL_INTERVAL).await;
             } else if left.is_zero() {
@@ -64,10 +69,35 @@ impl NodeHandle {
             left = left.saturating_sub(next.after);
             last_group = next.group.or(last_group);
             if timeout <= began.elapsed() {
-                let work = self.describe_work(last_group).await?;
+                let work = obstacle.unwrap_or(self.describe_work(last_group).await?);
                 return Err(AdvanceError::Busy { waited: timeout, advanced: by - left, work });
             }
         }
+    }
+
+    /// Returns the next work, and its description if it lies in the source.
+    async fn skip_towards_work(
+        &self,
+        clock: &Arc<SkippingClock>,
+        limit: Duration,
+    ) -> Result<(NextWork, Option<String>), CallError> {
+        let skip = |limit: Duration| {
+            let clock = Arc::clone(clock);
+            self.commands.inspect(move |it| skip_idle_time(it, &clock, limit))
+        };
+        if let Some(source) = self.shared.test_source.get() {
+            // In this order, the check sees all that the handlers of the stored events have written to the source.
+            let name = source.name().to_owned();
+            let position = self.read_state(move |state| state.source_position(&name)).await?;
+            let next = skip(Duration::ZERO).await?;
+            if next.after.is_zero() {
+                return Ok((next, None));
+            }
+            if let Err(obstacle) = source.check_ends_at(position).await {
+                return Ok((NextWork { after: Duration::ZERO, group: None }, Some(obstacle)));
+            }
+        }
+        Ok((skip(limit).await?, None))
     }
 
     async fn describe_work(&self, group: Option<GroupId>) -> Result<String, CallError> {

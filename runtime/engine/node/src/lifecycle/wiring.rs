@@ -163,6 +163,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         instances: InstanceLinks::default(),
         instances_address: OnceLock::new(),
         test_clock: OnceLock::new(),
+        test_source: OnceLock::new(),
         timeout_factor: node_parts.timeout_factor,
         last_error: Mutex::default(),
         leader: Mutex::new(Leader::Unknown),

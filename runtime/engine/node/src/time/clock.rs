@@ -1,5 +1,6 @@
 //! Clocks: the system's, one that can skip time, and one that follows the runtime's paused time.
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -109,4 +110,16 @@ impl Clock for RuntimeClock {
         let moved_ms = self.wall_offset_ms.load(Ordering::Relaxed);
         (WALL_ORIGIN_MS + elapsed_ms).saturating_add_signed(moved_ms)
     }
+}
+
+/// Says why a source is not drained.
+pub type SourceCheck<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+
+/// A source of events outside the node, such as an outbox, for which the clock of a test waits before it jumps.
+pub trait TestSource: std::fmt::Debug + Send + Sync {
+    /// The name under which its position is stored.
+    fn name(&self) -> &str;
+
+    /// Succeeds if the source has no event after this position.
+    fn check_ends_at(&self, position: u64) -> SourceCheck<'_>;
 }
