@@ -29,6 +29,8 @@ pub struct GroupInfo {
     pub state_since: Option<String>,
     /// First attempts that have failed since the last success.
     pub consecutive_failures: u32,
+    /// The error of an event that waits because a system that its handler needs is down.
+    pub unavailable: Option<String>,
     /// Error text of an event that is retrying.
     pub last_error: Option<String>,
     /// Nodes and instances that run its workers.

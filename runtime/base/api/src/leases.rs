@@ -248,6 +248,8 @@ pub enum OutcomeKind {
     Undecodable,
     /// The key waits for a version that can read its state.
     UnreadableState,
+    /// A system that the handler needs is down. The event waits without a limit, and uses no attempt.
+    Unavailable,
     /// The event was not started, and loses no attempt.
     Release,
 }

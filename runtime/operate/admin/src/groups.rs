@@ -22,7 +22,7 @@ use crate::backlog::runnable;
 use crate::error::{FindError, RemoveError};
 use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
-use crate::recorder::unreadable_states::UnreadableSummary;
+use crate::recorder::waiting_events::WaitingSummary;
 use crate::view::ClusterView;
 
 mod forget;
@@ -250,8 +250,8 @@ impl Admin {
         Some(KeyedStateInfo { keys, bytes, bytes_max: group.state_bytes_max, timers, unreadable })
     }
 
-    async fn unreadable_info(&self, summary: UnreadableSummary) -> UnreadableStateInfo {
-        let UnreadableSummary { n_events, topic, offset, error } = summary;
+    async fn unreadable_info(&self, summary: WaitingSummary) -> UnreadableStateInfo {
+        let WaitingSummary { n_events, topic, offset, error } = summary;
         let event = self.reader.event_at(topic, offset).await.ok().flatten();
         UnreadableStateInfo {
             keys: n_events,
@@ -306,6 +306,7 @@ impl Admin {
         info.skipped_per_second = delivery.skipped_per_second;
         info.ignored_per_second = delivery.ignored_per_second;
         info.consecutive_failures = delivery.consecutive_failures;
+        info.unavailable = delivery.unavailable.map(|waiting| waiting.error);
         // Without an event to deliver, an automatic pause has no effect.
         let has_events = 0 < info.lag || 0 < info.redriven;
         // A service that has stopped needs a restart first, so its own reason takes precedence.

@@ -28,7 +28,7 @@ pub(crate) mod incidents;
 pub(crate) mod recent_attempts;
 mod recent_durations;
 pub(crate) mod recent_rate;
-pub(crate) mod unreadable_states;
+pub(crate) mod waiting_events;
 
 /// The observer of a node. It exists before the node starts, so that it misses nothing, and is then
 /// given to [`Admin::start`](crate::admin::Admin::start).

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `?` | the event is retried with back-off, until its attempts are used up |
 //! | `.retry_in(delay)?` | the event is retried after this delay and uses no attempt, for up to 24 hours |
+//! | `.unavailable()?` | the event waits without a limit for a system that is down, and `tidings status` shows the error |
 //! | `.fatal()?` | the event becomes a dead letter at once |
 //! | `.skip(reason)?` | the event is acknowledged without a retry; its history shows the reason |
 //!
@@ -13,7 +14,7 @@
 //! Each event type has a circuit breaker. It opens when five different events have failed since the
 //! last success, and any success closes it. While it is open, new events still get their first
 //! attempt, but retries take turns, one per second, and failures use no attempt. So an outage does not
-//! turn the backlog into dead letters. Only errors with `?`, panics and timeouts can open it.
+//! turn the backlog into dead letters. Only errors with `?` or `.unavailable()?`, panics and timeouts can open it.
 
 use std::error::Error;
 use std::fmt;
@@ -61,6 +62,7 @@ pub(crate) enum FailureAction {
     RetryIn(Duration),
     /// A topic takes no more events for now. That is no fault of the event, so it waits without a limit.
     WaitForRoom,
+    Unavailable,
     Fatal,
     Skip,
 }
@@ -75,6 +77,11 @@ impl Failure {
     /// later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::RetryIn(delay), message: reason.into_message() }
+    }
+
+    /// The event waits for a system that is down: see [`FailureExt::unavailable`].
+    pub fn unavailable<K>(reason: impl Reason<K>) -> Self {
+        Self { action: FailureAction::Unavailable, message: reason.into_message() }
     }
 
     pub(crate) const fn without_room(message: String) -> Self {
@@ -164,6 +171,7 @@ impl fmt::Debug for Failure {
             FailureAction::Retry => write!(f, "retry: {self}"),
             FailureAction::RetryIn(delay) => write!(f, "retry in {delay:?}: {self}"),
             FailureAction::WaitForRoom => write!(f, "wait for room: {self}"),
+            FailureAction::Unavailable => write!(f, "unavailable: {self}"),
             FailureAction::Fatal => write!(f, "fatal: {self}"),
             FailureAction::Skip => write!(f, "skip: {self}"),
         }
@@ -204,6 +212,18 @@ pub trait FailureExt<K>: Sized {
     #[track_caller]
     fn retry_in(self, delay: Duration) -> Result<Self::Value, Failure> {
         self.or_failure(|failure| Failure { action: FailureAction::RetryIn(delay), ..failure })
+    }
+
+    /// Lets the event wait if this is an error, because a system is down: `pool.begin().await.unavailable()?`.
+    ///
+    /// The event uses no attempt and never becomes a dead letter, so use this only for errors that no event can cause.
+    /// It is retried within five seconds, or as a probe of the circuit breaker. `tidings status` shows the error.
+    ///
+    /// # Errors
+    /// The same error, as a [`Failure`] that lets the event wait.
+    #[track_caller]
+    fn unavailable(self) -> Result<Self::Value, Failure> {
+        self.or_failure(|failure| Failure { action: FailureAction::Unavailable, ..failure })
     }
 
     /// Skips the event, without a retry or a dead letter, if this is an error:

@@ -107,6 +107,7 @@ impl WorkerContext {
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
             FailureAction::WaitForRoom => WorkerEvents::wait_for_room(delivery, message),
+            FailureAction::Unavailable => WorkerEvents::unavailable(delivery, message),
             FailureAction::Skip => DeliveryResult::Skipped { reason: message },
         };
         self.log(delivery, &result, None);

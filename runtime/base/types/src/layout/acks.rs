@@ -33,6 +33,8 @@ pub enum FailureClass {
     ProcessCrashed = 5,
     /// The process cannot decode the state of the event's key, so no handler ran.
     UnreadableState = 6,
+    /// A system that the handler needs is down, which is no fault of the event.
+    Unavailable = 7,
 }
 
 impl FailureClass {
@@ -44,6 +46,7 @@ impl FailureClass {
             4 => Some(Self::RetryIn),
             5 => Some(Self::ProcessCrashed),
             6 => Some(Self::UnreadableState),
+            7 => Some(Self::Unavailable),
             _ => None,
         }
     }
@@ -56,6 +59,7 @@ impl FailureClass {
             Self::Timeout => "timeout",
             Self::RetryIn => "retry_in",
             Self::UnreadableState => "unreadable_state",
+            Self::Unavailable => "unavailable",
             Self::ProcessCrashed => "process_crashed",
         }
     }

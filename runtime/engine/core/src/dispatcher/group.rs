@@ -597,7 +597,12 @@ impl GroupDispatcher {
 
     /// Turns the result of an event into an outcome, or lets the event wait again.
     fn apply_result(&mut self, id: TrackedId, result: &mut DeliveryResult, step: &StepContext<'_>) {
-        if self.scheduler.get(id).is_settled {
+        let tracked = self.scheduler.get(id);
+        // A failure in the log would undo the decision to give the event up.
+        let repeats_reaction =
+            matches!(result, DeliveryResult::Retry { class: FailureClass::Unavailable, .. })
+                && tracked.is_given_up();
+        if tracked.is_settled || repeats_reaction {
             return self.scheduler.requeue(id);
         }
         let is_counted = self.judge(id, result, step.wall_ms);
@@ -669,7 +674,7 @@ impl GroupDispatcher {
             _ => return true,
         };
         let after = match self.scheduler.note_failure(id, (message, back_off.is_none()), wall_ms) {
-            Blame::Event => return true,
+            Blame::Event => return class != FailureClass::Unavailable,
             Blame::Unknown => back_off.unwrap_or(BREAKER_PROBE_INTERVAL),
             Blame::Member { has_substitute: true } => Duration::ZERO,
             Blame::Member { .. } => back_off.unwrap_or_default().max(BREAKER_PROBE_INTERVAL),

@@ -29,7 +29,7 @@ pub struct Delivery {
     /// event is delivered alone.
     pub n_crashes: u32,
     /// The event is given up. It is not to be handled again, but the service can react. The result
-    /// must be [`DeliveryResult::Reacted`].
+    /// must be [`DeliveryResult::Reacted`], or [`FailureClass::Unavailable`] to repeat the reaction at once.
     pub given_up: Option<Arc<FinalError>>,
     pub event: Event,
     /// In a stateful group, the encoded [row](tidings_types::layout::row) of the event's key. The leader sets

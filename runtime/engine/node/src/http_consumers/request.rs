@@ -116,6 +116,8 @@ pub enum Outcome {
     Timeout(String),
     /// The emitted events cannot be stored now.
     WaitForRoom(String),
+    /// A system that the handler needs is down.
+    Unavailable(String),
     DeadLetter(String),
     Undecodable(String),
     UnreadableState(String),

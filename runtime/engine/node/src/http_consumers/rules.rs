@@ -74,7 +74,7 @@ impl Rules<'_> {
 
     /// The ending of an event with the outcome of its handler.
     pub(super) fn end(self, delivery: &Delivery, outcome: Outcome) -> Ending {
-        if delivery.given_up.is_some() {
+        if delivery.given_up.is_some() && !matches!(outcome, Outcome::Unavailable(_)) {
             let emitted = if let Outcome::Ack(ack) = outcome { ack.emitted } else { Vec::new() };
             return (DeliveryResult::Reacted(emitted), None);
         }
@@ -94,6 +94,7 @@ impl Rules<'_> {
             Outcome::RetryIn(delay, error) => policy().retry_in(delivery, delay, error),
             Outcome::Timeout(error) => policy().failed(delivery, FailureClass::Timeout, error),
             Outcome::WaitForRoom(error) => WorkerEvents::wait_for_room(delivery, error),
+            Outcome::Unavailable(error) => WorkerEvents::unavailable(delivery, error),
             Outcome::DeadLetter(error) => policy().fatal(delivery, error),
             Outcome::Undecodable(message) => {
                 DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }

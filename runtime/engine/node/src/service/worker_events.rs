@@ -33,6 +33,9 @@ const RETRY_IN_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The delays of an event whose handler emits to a topic without room.
 const ROOM_WAIT_MIN: Duration = Duration::from_secs(1);
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The delays of an event whose handler needs a system that is down. The circuit breaker limits the load on it.
+const OUTAGE_WAIT_MIN: Duration = Duration::from_millis(250);
+const OUTAGE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The parts that a worker needs to handle and report events; shared with its supervisor.
 #[derive(Clone)]
@@ -315,9 +318,20 @@ impl WorkerEvents {
         DeliveryResult::Retry { after, class: FailureClass::RetryIn, message }
     }
 
+    /// Result of an attempt that needs a system that is down. The event waits for as long as that takes.
+    pub fn unavailable(delivery: &Delivery, message: String) -> DeliveryResult {
+        let after = (delivery.failing_for / 2).clamp(OUTAGE_WAIT_MIN, OUTAGE_WAIT_MAX);
+        DeliveryResult::Retry { after, class: FailureClass::Unavailable, message }
+    }
+
     /// Result of a fatal error: the event becomes a dead letter.
     pub fn fatal(&self, delivery: &Delivery, message: String) -> DeliveryResult {
         self.parts.give_up(delivery, (DeadReason::Fatal, FailureClass::Error), message)
+    }
+
+    /// The timeout of the event's handler.
+    pub fn timeout(&self, delivery: &Delivery) -> Duration {
+        self.parts.policy_of(delivery).timeout
     }
 
     /// The name by which users know a topic, if this node knows its id.

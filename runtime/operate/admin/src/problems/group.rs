@@ -176,6 +176,18 @@ impl GroupProblems<'_> {
             return None;
         }
         let (title, breakers) = (format!("{service} is failing"), &self.backlog.circuit_breakers);
+        if let Some(error) = &self.group.unavailable {
+            let detail = format!(
+                "{} A system that it needs is unavailable. The events use no attempts, and go on soon after it is back.",
+                self.pending()
+            );
+            return Some(ProblemInfo {
+                error: Some(error.clone()),
+                since: self.group.state_since.clone(),
+                command: format!("tidings group retrying {name}"),
+                ..self.problem(4, "failing", title, detail)
+            });
+        }
         let Some(first) = breakers.first() else {
             let detail = format!("{} Failed events are retried with back-off.", self.pending());
             // Undecodable events and failing members are problems of their own.

@@ -10,7 +10,7 @@ use crate::recorder::cycles::{Cycle, Cycles};
 use crate::recorder::emitted_duplicates::{EmittedDuplicate, EmittedDuplicates};
 use crate::recorder::recent_durations::RecentDurations;
 use crate::recorder::recent_rate::RecentRate;
-use crate::recorder::unreadable_states::{UnreadableStates, UnreadableSummary};
+use crate::recorder::waiting_events::{WaitingEvents, WaitingSummary};
 
 /// The record of each group that was paused or has had an attempt.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct GroupRecord {
     pub(crate) attempts: AttemptSummary,
     pub(crate) cycles: Cycles,
     pub(crate) duplicates: EmittedDuplicates,
-    pub(crate) unreadable: UnreadableStates,
+    pub(crate) waiting: WaitingEvents,
 }
 
 /// Why delivery to a group is paused. Several causes can hold at once; causes that need an operator
@@ -90,7 +90,8 @@ pub(crate) struct DeliverySummary {
     pub(crate) ignored_per_second: f64,
     pub(crate) cycle: Option<Cycle>,
     pub(crate) duplicate: Option<EmittedDuplicate>,
-    pub(crate) unreadable: Option<UnreadableSummary>,
+    pub(crate) unreadable: Option<WaitingSummary>,
+    pub(crate) unavailable: Option<WaitingSummary>,
 }
 
 impl AttemptSummary {
@@ -145,7 +146,7 @@ impl Deliveries {
 impl GroupRecord {
     /// Removes the pauses and waiting events that the dispatcher has reported. The pause of an operator is in the log.
     pub(crate) fn clear_dispatcher_reports(&mut self) {
-        self.unreadable = UnreadableStates::default();
+        self.waiting = WaitingEvents::default();
         self.pauses.retain(|cause, _| *cause == PauseCause::Operator);
     }
 
@@ -173,7 +174,8 @@ impl GroupRecord {
             ignored_per_second: attempts.ignored.per_second(now),
             cycle: self.cycles.summary(now),
             duplicate: self.duplicates.summary(now),
-            unreadable: self.unreadable.summary(now),
+            unreadable: self.waiting.unreadable.summary(now),
+            unavailable: self.waiting.unavailable.summary(now),
         }
     }
 }

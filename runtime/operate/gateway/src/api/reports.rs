@@ -177,6 +177,7 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::DeadLetter, _) => Outcome::DeadLetter(error()),
         (OutcomeKind::Undecodable, _) => Outcome::Undecodable(error()),
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
+        (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
         (OutcomeKind::Release, _) => Outcome::Release,
     }
 }

@@ -1,4 +1,4 @@
-//! The events of a group that wait because its service cannot read the state of their keys.
+//! The events of a group that wait without a limit, because their state is unreadable or a system is unavailable.
 //!
 //! The replicated state has only the error text of a failure, and not its class. So the leader follows the attempts.
 
@@ -11,48 +11,76 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::offset::Offset;
 
-/// Earlier attempts are normal during a deploy. This one comes about 3 s after the first.
-const ATTEMPT_MIN: u32 = 6;
-/// Such an event has an attempt every 5 s. After this silence it has ended in another way, for example as a dead letter.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// For each cause.
 const EVENTS_MAX: usize = 100;
 
-/// The time and the error of the last attempt of each event. A key has one such event at a time.
+/// When the events that wait for one cause are reported.
+struct Rule {
+    class: FailureClass,
+    attempt_min: u32,
+    /// After this silence an event has ended in another way, for example as a dead letter.
+    silence_max: Duration,
+}
+
+/// Earlier attempts are normal during a deploy. The sixth comes about 3 s after the first, and later ones every 5 s.
+const UNREADABLE: Rule = Rule {
+    class: FailureClass::UnreadableState,
+    attempt_min: 6,
+    silence_max: Duration::from_secs(15),
+};
+/// A first attempt may only have met a stale connection. An attempt can take long to find that a system is down.
+const UNAVAILABLE: Rule =
+    Rule { class: FailureClass::Unavailable, attempt_min: 2, silence_max: Duration::from_secs(60) };
+
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UnreadableStates(BTreeMap<(TopicId, Offset), (Duration, String)>);
+pub(crate) struct WaitingEvents {
+    pub(crate) unreadable: LastAttempts,
+    pub(crate) unavailable: LastAttempts,
+}
+
+/// For each event, the time until which its last attempt counts, and its error. A key has one such event at a time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastAttempts(BTreeMap<(TopicId, Offset), (Duration, String)>);
 
 /// The first of these events, and their number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UnreadableSummary {
+pub(crate) struct WaitingSummary {
     pub(crate) n_events: u64,
     pub(crate) topic: TopicId,
     pub(crate) offset: Offset,
     pub(crate) error: String,
 }
 
-impl UnreadableStates {
+impl WaitingEvents {
     pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
-        self.0.retain(|_, (at, _)| now < *at + SILENCE_MAX);
+        self.unreadable.record(&UNREADABLE, outcomes, now);
+        self.unavailable.record(&UNAVAILABLE, outcomes, now);
+    }
+}
+
+impl LastAttempts {
+    fn record(&mut self, rule: &Rule, outcomes: &[Outcome], now: Duration) {
+        self.0.retain(|_, (until, _)| now < *until);
         for Outcome { topic, offset, attempt, result, .. } in outcomes {
             if matches!(result, DeliveryResult::NotStarted) {
                 continue;
             }
             self.0.remove(&(*topic, *offset));
-            if let DeliveryResult::Retry { class: FailureClass::UnreadableState, message, .. } =
-                result
-                && ATTEMPT_MIN <= *attempt
+            if let DeliveryResult::Retry { class, message, .. } = result
+                && *class == rule.class
+                && rule.attempt_min <= *attempt
                 && self.0.len() < EVENTS_MAX
             {
-                self.0.insert((*topic, *offset), (now, message.clone()));
+                self.0.insert((*topic, *offset), (now + rule.silence_max, message.clone()));
             }
         }
     }
 
-    pub(crate) fn summary(&self, now: Duration) -> Option<UnreadableSummary> {
-        let mut waiting = self.0.iter().filter(|(_, (at, _))| now < *at + SILENCE_MAX);
+    pub(crate) fn summary(&self, now: Duration) -> Option<WaitingSummary> {
+        let mut waiting = self.0.iter().filter(|(_, (until, _))| now < *until);
         let (&(topic, offset), (_, error)) = waiting.next()?;
         let n_events = 1 + waiting.count() as u64;
-        Some(UnreadableSummary { n_events, topic, offset, error: error.clone() })
+        Some(WaitingSummary { n_events, topic, offset, error: error.clone() })
     }
 }
 
@@ -77,8 +105,9 @@ mod tests {
     /// A deploy must raise no alarm, and an alarm must end also if no attempt tells the leader so.
     #[test]
     fn only_events_that_keep_waiting_are_reported() {
-        let (mut states, now) = (UnreadableStates::default(), Duration::ZERO);
-        let n_events = |states: &UnreadableStates, at| states.summary(at).map(|it| it.n_events);
+        let (mut states, now) = (WaitingEvents::default(), Duration::ZERO);
+        let n_events =
+            |states: &WaitingEvents, at| states.unreadable.summary(at).map(|it| it.n_events);
         let unreadable = |offset, attempt| failure(offset, attempt, FailureClass::UnreadableState);
         states.record(&[unreadable(0, 5), failure(1, 6, FailureClass::RetryIn)], now);
         assert_eq!(n_events(&states, now), None);
@@ -86,6 +115,6 @@ mod tests {
         assert_eq!(n_events(&states, now), Some(100));
         states.record(&[failure(0, 7, FailureClass::Error)], now);
         assert_eq!(n_events(&states, now), Some(99));
-        assert_eq!(n_events(&states, now + SILENCE_MAX), None);
+        assert_eq!(n_events(&states, now + UNREADABLE.silence_max), None);
     }
 }
