@@ -3,18 +3,15 @@
 use std::collections::btree_map::{BTreeMap, IntoValues};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use thiserror::Error;
 use tidings_api::BridgeInfo;
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
-use tidings_types::backoff;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
-use tidings_types::seam::millis;
-use tokio::time::sleep;
 
 use crate::message::Message;
 use crate::properties::BrokerProperties;
@@ -88,47 +85,6 @@ impl Bridge {
     pub(crate) fn refused_topic(&self) -> TopicName {
         TopicName::new(format!("{}.refused", self.group())).expect("the configuration was checked")
     }
-}
-
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// An attempt that lasted this long counts as stable, so the next delay is short again.
-const STABLE_AFTER: Duration = Duration::from_secs(30);
-
-/// Waits between attempts to reach a broker, and backs off unless the last attempt was stable.
-#[derive(Debug)]
-pub(crate) struct Backoff {
-    delays: backoff::Backoff,
-    retried_at: Option<Instant>,
-}
-
-impl Backoff {
-    pub(crate) const fn new() -> Self {
-        Self { delays: backoff::Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX), retried_at: None }
-    }
-
-    /// Whether the last attempt failed.
-    pub(crate) const fn has_failed(&self) -> bool {
-        !self.delays.is_reset()
-    }
-
-    pub(crate) async fn wait(&mut self) {
-        sleep(self.next_delay(Instant::now())).await;
-    }
-
-    fn next_delay(&mut self, now: Instant) -> Duration {
-        if self.retried_at.is_some_and(|at| at + STABLE_AFTER <= now) {
-            self.delays.reset();
-        }
-        let delay = self.delays.next_delay();
-        self.retried_at = Some(now + delay);
-        delay
-    }
-}
-
-/// The time of this machine in milliseconds since 1970.
-pub(crate) fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
 /// Why a request to a broker failed.
@@ -294,16 +250,4 @@ pub(crate) async fn send_by_key<'a, F: Future<Output = Vec<Result<Stored, Broker
 pub(crate) fn in_batch_order<T>(mut results: Vec<(usize, T)>) -> Vec<T> {
     results.sort_unstable_by_key(|(idx, _)| *idx);
     results.into_iter().map(|(_, result)| result).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn back_off_starts_over_after_a_stable_connection() {
-        let (mut backoff, began) = (Backoff::new(), Instant::now());
-        let delay_at = |secs| backoff.next_delay(began + Duration::from_secs(secs)).as_millis();
-        assert_eq!([0, 1, 2, 60, 61].map(delay_at), [100, 200, 400, 100, 200]);
-    }
 }

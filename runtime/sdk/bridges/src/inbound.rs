@@ -7,12 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
-use serde_json::json;
 use thiserror::Error;
-use tidings_api::time_text;
-use tidings_cloudevents::{Binding, Fields};
+use tidings_cloudevents::Binding;
 use tidings_core::error::PublishError;
 use tidings_core::supervision::Restart;
 use tidings_node::error::CommandError;
@@ -21,22 +17,17 @@ use tidings_node::handle::publish::RawPublisher;
 use tidings_node::service::{ServiceSpec, TaskSpec};
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
-use tidings_types::layout::acks::cut_message;
-use tidings_types::layout::headers;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::TopicName;
 use tracing::{info, warn};
 
-use crate::broker::{Backoff, Bridge, BrokerError, Reader, wall_ms};
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, BrokerError, Reader};
 use crate::message::{Message, Received};
+use crate::refusal::{self, REFUSED_BYTES_MAX, REFUSED_KIND};
 
-/// Event type in the topic for refused messages.
-const REFUSED_KIND: &str = "tidings.message_refused.v1";
 /// Event type for the whole payload of a refused message, if its report has only the start.
 const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
-/// How much of a payload a report has.
-const REFUSED_BYTES_MAX: usize = 64 << 10;
-const REFUSED_HEADERS_MAX: usize = 64;
 
 /// Why copying was interrupted.
 #[derive(Debug, Error)]
@@ -262,7 +253,7 @@ pub(crate) fn first_request(events: &[Received]) -> Vec<NewEvent<'_>> {
     batch
 }
 
-/// Reports a message that cannot become an event. The report always fits into an event.
+/// Reports a message that cannot become an event.
 pub(crate) async fn refuse(
     bridge: &Bridge,
     publisher: &RawPublisher,
@@ -271,25 +262,8 @@ pub(crate) async fn refuse(
     received: &Received,
 ) -> Result<(), Failure> {
     let topic = publisher.topic(topic).await?;
-    let Fields { id, kind, key, time_ms, headers, payload } = &received.fields;
-    let (position, n_bytes) = (&received.position, payload.len());
-    let start = payload.get(..REFUSED_BYTES_MAX).unwrap_or(payload);
-    let is_text = str::from_utf8(payload).is_ok();
-    let headers = headers::parse(headers).unwrap_or_default().into_iter();
-    let headers = headers.map(|(name, value)| (cut_message(name), cut_message(value)));
-    let payload = json!({
-        "position": position,
-        "reason": cut_message(reason),
-        "id": cut_message(id),
-        "type": cut_message(kind),
-        "key": cut_message(key),
-        "time": time_ms.map(time_text),
-        "headers": headers.take(REFUSED_HEADERS_MAX).collect::<Vec<_>>(),
-        "bytes": n_bytes,
-        "start": is_text.then(|| String::from_utf8_lossy(start)),
-        "start_base64": (!is_text).then(|| BASE64_STANDARD.encode(start)),
-    })
-    .to_string();
+    let Received { position, fields, .. } = received;
+    let payload = refusal::report(position, reason, fields).to_string();
     let mut id = [0; ID_BYTES];
     let event = new_event(publisher, &mut id, REFUSED_KIND, payload.as_bytes());
     publisher.publish_all(topic, &[event], &[]).await?;

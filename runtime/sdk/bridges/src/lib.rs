@@ -26,6 +26,12 @@ mod properties;
 #[cfg(any(test, feature = "_client"))]
 mod message;
 
+#[cfg(any(feature = "_client", feature = "postgres"))]
+mod backoff;
+
+#[cfg(any(feature = "_client", feature = "postgres"))]
+mod refusal;
+
 #[cfg(feature = "_client")]
 mod broker;
 
@@ -47,10 +53,13 @@ mod kafka;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
 
+#[cfg(feature = "postgres")]
+mod outbox;
+
 use std::mem;
 
 use tidings::{Error, Node, Result};
-use tidings_config::config::{BridgeConfig, BrokerConfig};
+use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig};
 use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
@@ -72,6 +81,8 @@ impl Bridges for Node {
         let config = self.config_mut();
         let (bridges, broker) = (mem::take(&mut config.bridges), mem::take(&mut config.broker));
         let specs = bridges.into_iter().map(|(name, bridge)| spec(name, bridge));
+        let outboxes = mem::take(&mut config.outboxes).into_iter();
+        let specs = specs.chain(outboxes.map(|(name, outbox)| outbox_spec(&name, outbox)));
         let specs = specs.collect::<Result<Vec<_>>>()?;
         let node = self.extend(move |options| {
             options.services.extend(specs);
@@ -106,9 +117,21 @@ fn missing_feature(scheme: &str) -> String {
     let feature = match scheme {
         "kafka" => "kafka",
         "amqp" | "amqps" => "rabbitmq",
+        "postgres" => "postgres",
         _ => "nats",
     };
     format!("this program was built without the feature {feature:?}")
+}
+
+fn outbox_spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec> {
+    #[cfg(feature = "postgres")]
+    let spec = outbox::spec(name, config);
+    #[cfg(not(feature = "postgres"))]
+    let spec = {
+        drop(config);
+        Err(missing_feature("postgres"))
+    };
+    spec.map_err(|reason| Error::Bridge { table: format!("outbox.{name}"), reason })
 }
 
 /// The service that runs a bridge, with the client that its URL asks for.

@@ -25,7 +25,8 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::info;
 
-use crate::broker::{Backoff, Bridge, BrokerError, InFlight, Stored, Writer, wall_ms};
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
 use crate::message::Message;
 
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the

@@ -33,7 +33,8 @@ use tidings_node::shared::bridge_status::BridgeStatus;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key, wall_ms};
+use crate::backoff::wall_ms;
+use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key};
 use crate::message::Message;
 
 mod values;

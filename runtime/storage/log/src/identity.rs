@@ -186,7 +186,7 @@ mod tests {
             let refused = IdentityFile::decode(&with_format(12, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (10, 88), (12, 88)] {
+        for (format, len) in [(1, 40), (2, 56), (3, 88), (11, 88), (13, 88)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
             assert!(matches!(refused, OpenError::OtherVersion { ours: 12, .. }), "{refused}");
         }

@@ -46,6 +46,9 @@ mod kill;
 
 mod logs;
 
+#[cfg(feature = "postgres")]
+mod outbox;
+
 mod ps;
 
 mod recover;
@@ -184,6 +187,10 @@ pub(crate) enum Command {
     /// Credentials of services: create, list, allow, deny, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Command),
+    /// The outbox and the inbox in PostgreSQL: print their SQL
+    #[cfg(feature = "postgres")]
+    #[command(subcommand)]
+    Outbox(outbox::Command),
     /// Bridges to NATS, Kafka and RabbitMQ: list, show, pause, resume
     #[command(subcommand)]
     Bridge(bridge::Command),
@@ -251,6 +258,8 @@ impl Command {
             Self::Node(command) => wait_for(node::run(context, command)),
             Self::Instance(command) => wait_for(instance::run(context, command)),
             Self::Credential(command) => wait_for(credential::run(context, command)),
+            #[cfg(feature = "postgres")]
+            Self::Outbox(command) => outbox::run(context, command),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::State(command) => wait_for(state::run(context, command)),

@@ -3,10 +3,11 @@
 use clap::Command;
 
 /// The heading and the commands of each section. Their descriptions come from their definitions.
-const SECTIONS: [(&str, &[&str]); 7] = [
+const SECTIONS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "serve", "status"]),
     ("Publish and read events", &["publish", "tail", "consume", "event", "scheduled"]),
-    ("Manage topics", &["topic", "schema", "asyncapi", "bridge"]),
+    ("Manage topics", &["topic", "schema", "asyncapi"]),
+    ("Connect other systems", &["bridge", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),
     ("Operate a cluster", &["node", "certs", "config", "backup", "restore"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),

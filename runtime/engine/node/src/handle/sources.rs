@@ -3,12 +3,13 @@
 //! A reader asks for the position, reads the events after it, and appends them as a [`SourceBatch`]. After any error
 //! it asks for the position again. Readers need no lock: of two batches after one position, the log refuses the second.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_BYTES_MAX;
@@ -20,7 +21,7 @@ use crate::handle::NodeHandle;
 const SECTION_OVERHEAD_BYTES: usize = 64;
 
 /// Where an event of a source goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Destination {
     pub topic: TopicId,
     /// The event enters the topic at its [time](NewEvent::time_ms).
@@ -28,18 +29,22 @@ pub struct Destination {
 }
 
 /// Consecutive events of a source, for any number of topics. It holds about 1 MiB.
-#[derive(Debug)]
+///
+/// The events keep their order within each topic, and for each key also across topics.
+#[derive(Debug, Default)]
 pub struct SourceBatch {
     after: u64,
     through: u64,
-    sections: BTreeMap<Destination, RecordsBuilder>,
+    sections: Vec<(Destination, RecordsBuilder)>,
+    /// For the hash of each key, the index of the last section with that key.
+    last_sections: HashMap<u64, usize>,
     n_event_bytes: usize,
 }
 
 impl SourceBatch {
     /// An empty batch for the events after this position.
-    pub const fn after(position: u64) -> Self {
-        Self { after: position, through: position, sections: BTreeMap::new(), n_event_bytes: 0 }
+    pub fn after(position: u64) -> Self {
+        Self { after: position, through: position, ..Self::default() }
     }
 
     /// The position of its last event.
@@ -59,8 +64,17 @@ impl SourceBatch {
         if EVENT_BYTES_MAX < n_event_bytes + self.sections.len() * SECTION_OVERHEAD_BYTES {
             return false;
         }
-        let new = || RecordsBuilder::with_capacity(event.encoded_bytes());
-        self.sections.entry(destination).or_insert_with(new).push_with(event, check);
+        let last_of_key = self.last_sections.entry(key_hash(event.key, event.id)).or_default();
+        let mut later = self.sections.iter_mut().enumerate().skip(*last_of_key);
+        if let Some((idx, (_, records))) = later.rfind(|(_, section)| section.0 == destination) {
+            records.push_with(event, check);
+            *last_of_key = idx;
+        } else {
+            let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());
+            records.push_with(event, check);
+            *last_of_key = self.sections.len();
+            self.sections.push((destination, records));
+        }
         (self.through, self.n_event_bytes) = (position, n_event_bytes);
         true
     }
@@ -102,5 +116,36 @@ impl NodeHandle {
             CommandReply::Appended { n_duplicates } => Ok(n_duplicates),
             _ => Err(CommandError::Unknown),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(batch: &mut SourceBatch, (topic, key): (u32, &str), payload: &[u8]) -> bool {
+        let destination = Destination { topic: TopicId::new(topic), is_scheduled: false };
+        let event =
+            NewEvent { id: "1", kind: "a", key: key.as_bytes(), time_ms: 0, headers: b"", payload };
+        batch.push(batch.through() + 1, destination, (&event, DuplicateCheck::Off))
+    }
+
+    #[test]
+    fn an_event_does_not_overtake_its_key_in_another_topic() {
+        let mut batch = SourceBatch::after(0);
+        for event in [(1, "ann"), (2, "bob"), (1, "cy"), (2, "ann"), (1, "bob"), (1, "dee")] {
+            assert!(push(&mut batch, event, b""));
+        }
+        let sections =
+            batch.sections.iter().map(|(to, records)| (to.topic.get(), records.n_events()));
+        assert_eq!(sections.collect::<Vec<_>>(), [(1, 2), (2, 2), (1, 2)]);
+    }
+
+    #[test]
+    fn a_full_batch_keeps_its_position() {
+        let (mut batch, largest) = (SourceBatch::after(7), vec![0; EVENT_BYTES_MAX - 30]);
+        assert!(push(&mut batch, (1, ""), &largest));
+        assert!(!push(&mut batch, (1, ""), b""));
+        assert_eq!(batch.through(), 8);
     }
 }

@@ -15,7 +15,8 @@ use rdkafka::statistics::{Partition, Statistics};
 use tidings_node::shared::bridge_status::BridgeStatus;
 use tracing::{debug, warn};
 
-use crate::broker::{Bridge, BrokerError, wall_ms};
+use crate::backoff::wall_ms;
+use crate::broker::{Bridge, BrokerError};
 
 /// Options of the client, and their values with which messages can be lost or repeated.
 const UNSAFE_OPTIONS: [(&str, &[&str]); 8] = [

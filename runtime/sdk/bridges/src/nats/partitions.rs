@@ -18,7 +18,8 @@ use tracing::info;
 
 use super::connection::{Connection, connect, create_stream, stream_of, subjects_of, unreachable};
 use super::{NatsReader, PRIORITY_GROUP, Receipt, Source};
-use crate::broker::{Backoff, BrokerError, Reader, wall_ms};
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{BrokerError, Reader};
 use crate::topics::feed::{Copier, PartitionReader};
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 

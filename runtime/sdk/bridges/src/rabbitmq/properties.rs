@@ -13,7 +13,7 @@ use tidings_cloudevents::{Binding, Header};
 use tidings_config::quantity::TIME_MS_MAX;
 
 use super::values;
-use crate::broker::wall_ms;
+use crate::backoff::wall_ms;
 use crate::message::Message;
 
 const BINDING: Binding = Binding::RABBITMQ;

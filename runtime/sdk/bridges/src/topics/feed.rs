@@ -23,7 +23,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use crate::broker::{Backoff, Bridge, BrokerError, wall_ms};
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, BrokerError};
 use crate::inbound::{Failure, first_request, interrupted, refuse};
 use crate::message::{Message, Received};
 use crate::topics::copies::Copies;

@@ -42,6 +42,8 @@ end $$;
 create table if not exists tidings.outbox_log (
     position bigint primary key,
     bytes bigint not null,
+    -- Why the row has not become an event. The relay never deletes such a row.
+    refusal text,
     like tidings.outbox
 );
 

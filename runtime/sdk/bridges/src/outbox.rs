@@ -1,0 +1,89 @@
+//! The outbox of a PostgreSQL database: rows that a service has committed become events, once and in order per key.
+//!
+//! ```text
+//!   service ─ insert ─▶ tidings.outbox ─ collect ─▶ tidings.outbox_log ─ read ─▶ events and position, in one entry
+//! ```
+//!
+//! Each node runs this task, and it works while its node leads. That only saves work: the log refuses a batch that
+//! does not continue its position, so a second relay does no harm. The `README.md` of this crate has the reasons.
+
+// In reading order.
+mod settings;
+
+mod row;
+
+mod database;
+
+mod failure;
+
+mod batch;
+
+mod relay;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_config::config::OutboxConfig;
+use tidings_core::supervision::Restart;
+use tidings_node::handle::NodeHandle;
+use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
+use tokio::time::sleep;
+
+use crate::backoff::{Backoff, wall_ms};
+use crate::outbox::relay::Relay;
+use crate::outbox::settings::Outbox;
+
+/// How often the task looks whether its turn has begun or ended.
+const TURN_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The service that relays an outbox.
+///
+/// # Errors
+/// The reason why the URL of the database cannot be read.
+pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, String> {
+    let outbox = Arc::new(Outbox::new(name, config)?);
+    let (group, status) = (outbox.group.clone(), Arc::clone(&outbox.status));
+    let run = Arc::new(move |env: &ServiceEnv| {
+        let (outbox, node) = (Arc::clone(&outbox), env.handle.clone());
+        let relaying = async move {
+            take_turns(&outbox, &node).await;
+            Ok(())
+        };
+        Box::pin(relaying) as Pin<Box<dyn Future<Output = _> + Send>>
+    });
+    let task = TaskSpec { name: "relay", restart: Restart::Permanent, run };
+    Ok(ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) })
+}
+
+/// Relays whenever this node leads and no operator has paused the outbox. A relay can be dropped at any moment.
+async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
+    let until_turn_is = |expected: bool| async move {
+        while (node.is_leader() && !outbox.status.is_paused()) != expected {
+            sleep(TURN_INTERVAL).await;
+        }
+    };
+    loop {
+        until_turn_is(true).await;
+        tokio::select! {
+            biased;
+            () = outbox.status.wait_until(true) => {}
+            () = until_turn_is(false) => {}
+            () = Box::pin(relay_for_ever(outbox, node)) => {}
+        }
+        outbox.status.stand_by(wall_ms());
+    }
+}
+
+/// Reconnects by itself, however long the database is away.
+async fn relay_for_ever(outbox: &Outbox, node: &NodeHandle) {
+    let mut backoff = Backoff::new();
+    loop {
+        let Err(failure) = async { Relay::start(outbox, node).await?.run().await }.await;
+        // The last batch of the previous leader can arrive after this relay has asked for the position.
+        if backoff.has_failed() || !failure.is_overtaken() {
+            outbox.status.failed(&failure.to_string(), wall_ms());
+        }
+        backoff.wait().await;
+    }
+}

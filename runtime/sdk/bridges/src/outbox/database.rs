@@ -1,0 +1,270 @@
+//! The SQL of the relay, for the tables of [`tidings::postgres::SCHEMA`].
+//!
+//! Each request is a whole transaction in one round trip. So a suspended relay holds no lock, and a pooler may give
+//! each request to another session.
+
+use std::time::Duration;
+
+use thiserror::Error;
+use tidings::postgres::describe;
+use tidings_types::limits::EVENT_BYTES_MAX;
+use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use crate::outbox::row::{Columns, Row};
+use crate::outbox::settings::{Outbox, connector};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// The server gives up before the relay does, so abandoned requests do not pile up behind a lock. The statistics of a
+/// queue are never right, so the planner must use the indexes.
+const BEGIN: &str = "begin isolation level read committed;
+    set local statement_timeout = '15s'; set local enable_seqscan = off; set local jit = off;";
+/// The rows that one request moves or reads. The row that exceeds the bytes is the last.
+const ROWS_MAX: usize = 1_000;
+const BYTES_MAX: usize = 512 << 10;
+/// The rows that one request deletes from a table.
+const DELETED_MAX: u64 = 5_000;
+/// The rows that one request counts in a table.
+const COUNTED_MAX: u64 = 1_000_000;
+/// The columns that both the outbox and its log have.
+const COLUMNS: &str = "seq, id, topic, type, key, data, binary_data, headers, time, deliver_at";
+/// The time of the database, in microseconds since 1970.
+const NOW_US: &str = "(extract(epoch from now()) * 1e6)::bigint";
+
+#[derive(Debug, Error)]
+pub(super) enum DatabaseError {
+    #[error("{0}")]
+    Connect(String),
+    #[error("the database has not answered within {REQUEST_TIMEOUT:?}")]
+    Timeout,
+    #[error("{}{}", describe(.0), remedy(.0))]
+    Request(#[from] tokio_postgres::Error),
+    #[error(
+        "the database belongs to [outbox.{0}], and another name would publish its rows again. Use that name. Only if \
+         this database is a copy for a new purpose, run: truncate tidings.relay, tidings.outbox_log"
+    )]
+    OtherRelay(String),
+    #[error("the row of tidings.relay is missing")]
+    NoRelayRow,
+}
+
+fn remedy(error: &tokio_postgres::Error) -> &'static str {
+    let is = |state| error.code() == Some(&state);
+    if is(SqlState::UNDEFINED_TABLE) || is(SqlState::INVALID_SCHEMA_NAME) {
+        "; `tidings outbox sql` prints the SQL that creates the tables"
+    } else if is(SqlState::INSUFFICIENT_PRIVILEGE) {
+        "; `tidings outbox sql --relay-role ROLE` prints the grants"
+    } else {
+        ""
+    }
+}
+
+type Result<T> = std::result::Result<T, DatabaseError>;
+
+/// A connection to the database of an outbox. It must be dropped after an error.
+pub(super) struct Database<'a> {
+    outbox: &'a Outbox,
+    client: Client,
+}
+
+impl<'a> Database<'a> {
+    /// Connects, and notes the name of the outbox in a database that has none yet.
+    pub(super) async fn connect(outbox: &'a Outbox) -> Result<Self> {
+        let connector = connector(&outbox.config).map_err(DatabaseError::Connect)?;
+        let client = connector.connect().await;
+        let client = client.map_err(|error| DatabaseError::Connect(error.to_string()))?;
+        let (database, name) = (Self { outbox, client }, literal(&outbox.name));
+        let claim = format!(
+            "insert into tidings.relay (name) values ({name}) on conflict do nothing;
+             select name from tidings.relay"
+        );
+        match database.run(&claim).await?.ok_or(DatabaseError::NoRelayRow)? {
+            owner if owner == outbox.name => Ok(database),
+            owner => Err(DatabaseError::OtherRelay(owner)),
+        }
+    }
+
+    /// The highest position that the log has lost to a clean-up.
+    pub(super) async fn deleted_through(&self) -> Result<u64> {
+        self.number("select deleted_through from tidings.relay").await
+    }
+
+    /// Whether any committed row is not published. It writes nothing, and locks no row.
+    pub(super) async fn has_rows(&self, published: u64) -> Result<bool> {
+        Ok(0 < self.count(published, 1).await?)
+    }
+
+    /// The committed rows that are not published, as far as they are counted.
+    pub(super) async fn lag(&self, published: u64) -> Result<u64> {
+        self.count(published, COUNTED_MAX).await
+    }
+
+    async fn count(&self, published: u64, limit: u64) -> Result<u64> {
+        let sql = format!(
+            "select count(*) from (
+                (select seq from tidings.outbox order by seq limit {limit})
+                union all
+                (select position from tidings.outbox_log where position > {published} order by position limit {limit})
+             ) waiting"
+        );
+        self.number(&sql).await
+    }
+
+    /// Moves the first committed rows to the log, which fixes their order. Its synchronous commit also makes the
+    /// earlier commits of the writers durable.
+    ///
+    /// A position is never below the time. So a database that has fallen back to an older copy gives out no position
+    /// a second time, even to a relay whose `published` is out of date.
+    pub(super) async fn collect(&self, published: u64) -> Result<()> {
+        let sql = format!(
+            "set local synchronous_commit = on;
+             select pg_advisory_xact_lock(hashtext('tidings.outbox'));
+             with waiting as (
+                select seq, coalesce(pg_column_size(data), pg_column_size(binary_data)) as bytes
+                from tidings.outbox order by seq limit {ROWS_MAX}
+             ), summed as (
+                select seq, sum(bytes) over (order by seq) - bytes as bytes_before from waiting
+             ), moved as (
+                delete from tidings.outbox
+                where seq = any (array(select seq from summed where bytes_before < {BYTES_MAX}))
+                returning {COLUMNS}
+             )
+             insert into tidings.outbox_log (position, bytes, {COLUMNS})
+             select (select greatest(max(position), {published}, {NOW_US}) from tidings.outbox_log)
+                    + row_number() over (order by seq),
+                coalesce(octet_length(data::text), octet_length(binary_data))::bigint
+                    + octet_length(concat(id, topic, type, key, headers)),
+                {COLUMNS}
+             from moved"
+        );
+        self.run(&sql).await.map(drop)
+    }
+
+    /// The first rows of the log that are not published.
+    pub(super) async fn read(&self, published: u64) -> Result<Vec<Row>> {
+        // A database without an encoding can hold texts that it refuses to send as UTF-8.
+        let encoding =
+            "(select case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)";
+        let cut = |bytes: &str| format!("substr({bytes}, 1, {EVENT_BYTES_MAX})");
+        let texts = ["id", "topic", "type", "key", "headers::text", "data::text"]
+            .map(|column| cut(&format!("convert_to({column}, {encoding})")))
+            .join(", ");
+        let binary_data = cut("binary_data");
+        let sql = format!(
+            "select position, bytes, {texts}, {binary_data},
+                floor(extract(epoch from coalesce(deliver_at, time)) * 1000)::float8, deliver_at is not null
+             from (
+                select *, sum(bytes) over (order by position) - bytes as bytes_before
+                from (select * from tidings.outbox_log where position > $1 order by position limit {ROWS_MAX}) waiting
+             ) summed
+             where bytes_before < {BYTES_MAX} order by position"
+        );
+        let published = published.cast_signed();
+        let found = in_time(self.client.query_typed(&sql, &[(&published, Type::INT8)])).await?;
+        found.iter().map(|row| Ok(Row::new(&columns(row)?, &self.outbox.name))).collect()
+    }
+
+    /// Notes the reason in each row that is refused, which keeps it from the clean-up.
+    pub(super) async fn note_refusals(&self, rows: &[Row]) -> Result<()> {
+        let update = |row: &Row| {
+            let (reason, position) = (literal(row.refusal.as_ref()?), row.position);
+            Some(format!(
+                "update tidings.outbox_log set refusal = {reason} where position = {position};"
+            ))
+        };
+        let sql: String = rows.iter().filter_map(update).collect();
+        if sql.is_empty() { Ok(()) } else { self.run(&sql).await.map(drop) }
+    }
+
+    /// Deletes some published rows whose retention has ended. Returns whether there may be more.
+    pub(super) async fn clean_log(&self, published: u64) -> Result<bool> {
+        let retention_us = self.outbox.config.retention.as_micros().min(i64::MAX as u128);
+        let sql = format!(
+            "with deleted as (
+                delete from tidings.outbox_log where position = any (array(
+                    select position from tidings.outbox_log
+                    where position > (select deleted_through from tidings.relay)
+                        and position <= least({published}, {NOW_US} - {retention_us}) and refusal is null
+                    order by position limit {DELETED_MAX}
+                )) returning position
+             ), noted as (
+                update tidings.relay set deleted_through = (select max(position) from deleted)
+                where deleted_through < (select max(position) from deleted)
+             )
+             select count(*) from deleted"
+        );
+        Ok(self.number(&sql).await? == DELETED_MAX)
+    }
+
+    /// Deletes some rows of the inbox whose retention has ended. Returns whether there may be more.
+    pub(super) async fn clean_inbox(&self) -> Result<bool> {
+        let Some(retention) = self.outbox.config.inbox_retention else { return Ok(false) };
+        let retention_s = retention.as_secs_f64();
+        let sql = format!(
+            "with deleted as (
+                delete from tidings.inbox where ctid = any (array(
+                    select ctid from tidings.inbox
+                    where handled_at < to_timestamp(greatest(0, extract(epoch from now()) - {retention_s}))
+                    order by handled_at limit {DELETED_MAX}
+                )) returning 1
+             )
+             select count(*) from deleted"
+        );
+        Ok(self.number(&sql).await? == DELETED_MAX)
+    }
+
+    /// Runs statements in one transaction, and returns the last value that they select.
+    async fn run(&self, sql: &str) -> Result<Option<String>> {
+        let messages = in_time(self.client.simple_query(&format!("{BEGIN} {sql}; commit"))).await?;
+        Ok(messages.iter().rev().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+            _ => None,
+        }))
+    }
+
+    /// A count always has a value, so only a query of `tidings.relay` can lack it.
+    async fn number(&self, sql: &str) -> Result<u64> {
+        self.run(sql).await?.and_then(|it| it.parse().ok()).ok_or(DatabaseError::NoRelayRow)
+    }
+}
+
+async fn in_time<T>(
+    request: impl Future<Output = std::result::Result<T, tokio_postgres::Error>>,
+) -> Result<T> {
+    Ok(timeout(REQUEST_TIMEOUT, request).await.map_err(|_| DatabaseError::Timeout)??)
+}
+
+/// Takes the columns in the order in which [`Database::read`] selects them.
+fn columns(row: &tokio_postgres::Row) -> Result<Columns<'_>> {
+    let optional = |idx: usize| row.try_get::<_, Option<&[u8]>>(idx);
+    Ok(Columns {
+        position: row.try_get::<_, i64>(0)?.cast_unsigned(),
+        n_bytes: row.try_get::<_, i64>(1)?.try_into().unwrap_or(usize::MAX),
+        id: row.try_get(2)?,
+        topic: row.try_get(3)?,
+        kind: row.try_get(4)?,
+        key: optional(5)?.unwrap_or_default(),
+        headers: optional(6)?,
+        data: optional(7)?.or(optional(8)?).unwrap_or_default(),
+        time_ms: row.try_get(9)?,
+        is_scheduled: row.try_get(10)?,
+    })
+}
+
+/// An SQL string of printable ASCII, which a database takes whatever its encoding and its settings.
+fn literal(text: &str) -> String {
+    let printable = text.replace(|it| !matches!(it, ' '..='~'), "?");
+    format!("E'{}'", printable.replace('\\', r"\\").replace('\'', "''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_literal_has_no_character_that_could_end_it() {
+        assert_eq!(literal("it's a \\ in\nZürich"), r"E'it''s a \\ in?Z?rich'");
+    }
+}

@@ -1,0 +1,71 @@
+//! An outbox of the configuration, with the status that operators see.
+
+use std::fs;
+use std::sync::Arc;
+
+use tidings::postgres::Connector;
+use tidings_api::BridgeInfo;
+use tidings_config::config::OutboxConfig;
+use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
+use tidings_types::credential::{Forbidden, TopicPattern};
+use tidings_types::name::{GroupName, TopicName};
+
+const CHECKED: &str = "the configuration was checked";
+
+#[derive(Debug)]
+pub(super) struct Outbox {
+    pub(super) name: String,
+    pub(super) config: OutboxConfig,
+    /// Names the relay in lists of services.
+    pub(super) group: GroupName,
+    /// Names its position in the log.
+    pub(super) source: String,
+    /// The topic for the reports about rows that cannot become events.
+    pub(super) refused_topic: TopicName,
+    pub(super) status: Arc<BridgeStatus>,
+    topics: Vec<TopicPattern>,
+}
+
+impl Outbox {
+    pub(super) fn new(name: &str, config: OutboxConfig) -> Result<Self, String> {
+        let group = GroupName::new(bridge_group(name)).expect(CHECKED);
+        let status = BridgeStatus::new(BridgeInfo {
+            name: name.to_owned(),
+            direction: "in".to_owned(),
+            url: format!("postgres://{}", connector(&config)?.address()),
+            remote: "tidings.outbox".to_owned(),
+            topic: config.topics.join(", "),
+            ..BridgeInfo::default()
+        });
+        Ok(Self {
+            name: name.to_owned(),
+            source: format!("outbox.{name}"),
+            refused_topic: TopicName::new(format!("{group}.refused")).expect(CHECKED),
+            status: Arc::new(status),
+            topics: config.topics.iter().map(|it| it.parse().expect(CHECKED)).collect(),
+            group,
+            config,
+        })
+    }
+
+    /// The topic that a row names, or the reason why rows may not name it.
+    pub(super) fn topic(&self, name: &str) -> Result<TopicName, String> {
+        let topic = TopicName::new(name).map_err(|error| error.to_string())?;
+        Forbidden::check_public(&topic).map_err(|error| error.to_string())?;
+        if !self.topics.iter().any(|pattern| pattern.matches(&topic)) {
+            let (table, allowed) = (&self.source, self.config.topics.join(", "));
+            return Err(format!("topic {topic} is not among the topics of [{table}]: {allowed}"));
+        }
+        Ok(topic)
+    }
+}
+
+/// Reads the URL anew, so that a changed password needs no restart.
+pub(super) fn connector(config: &OutboxConfig) -> Result<Connector, String> {
+    let url = match config.url.expose() {
+        "" => fs::read_to_string(&config.url_file)
+            .map_err(|error| format!("reading {}: {error}", config.url_file.display()))?,
+        url => url.to_owned(),
+    };
+    Connector::new(url.trim()).map_err(|error| error.to_string())
+}
