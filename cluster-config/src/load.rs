@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use crate::config::{Config, http_port};
 use crate::error::{ConfigError, ConfigProblem};
 use crate::file::entries_of;
-use crate::key::{default_of, is_secret, is_setting};
+use crate::key::{default_of, is_secret, is_setting, variable};
 use crate::nodes::split_address;
 use crate::origin::Origin;
-use crate::source::{FILE_VARIABLE, Setting, from_file, from_variables};
+use crate::source::{FILE_VARIABLE, Setting, from_file, from_text, from_variables};
 use crate::validate::{validate, validate_instance, validate_node};
 use crate::validate_bridges::validate_bridges;
 
@@ -139,6 +139,25 @@ pub fn load_from(
     };
     let problems: Vec<_> = wrong.chain(validate_bridges(&loaded.config)).map(problem).collect();
     if problems.is_empty() { Ok(loaded) } else { Err(ConfigError { problems }) }
+}
+
+/// Loads some tables of a file that also has other content, such as a project file. Returns their settings, and the
+/// environment variables that pass them on to a node. Paths are relative to the file.
+///
+/// # Errors
+/// Like [`load`].
+pub fn load_tables(
+    text: &str,
+    file: &Path,
+    tables: &[&str],
+) -> Result<(Config, BTreeMap<String, String>), ConfigError> {
+    let mut settings = from_text(text, file, |name| tables.contains(&name))?;
+    for path in settings.iter_mut().filter(|it| it.key.ends_with("_file") && !it.text.is_empty()) {
+        path.text = file.with_file_name(&path.text).display().to_string();
+    }
+    let variables = settings.iter().map(|it| (variable(&it.key), it.text.clone())).collect();
+    let loaded = load_from(&Options { flags: settings, ..Options::default() }, &[])?;
+    Ok((loaded.config, variables))
 }
 
 /// A later setting of a key replaces an earlier one.

@@ -41,15 +41,25 @@ pub(crate) fn from_file(file: &Path) -> Result<Vec<Setting>, ConfigProblem> {
         file: file.to_owned(),
         reason: error.to_string(),
     })?;
+    from_text(&text, file, |_| true)
+}
+
+/// Reads those entries at the top level of a file's text whose names are wanted.
+pub(crate) fn from_text(
+    text: &str,
+    file: &Path,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<Setting>, ConfigProblem> {
     let origin_at = |start| {
         let line = text.bytes().take(start).filter(|byte| *byte == b'\n').count() + 1;
         Origin::File { file: file.to_owned(), line }
     };
-    let table = DeTable::parse(&text).map_err(|error| ConfigProblem::Syntax {
+    let table = DeTable::parse(text).map_err(|error| ConfigProblem::Syntax {
         origin: origin_at(error.span().map_or(0, |span| span.start)),
         reason: error.message().to_owned(),
     })?;
-    from_table(table.get_ref(), "", &origin_at)
+    let wanted = table.into_inner().into_iter().filter(|(name, _)| is_wanted(name.get_ref()));
+    from_table(&wanted.collect(), "", &origin_at)
 }
 
 fn from_table(
