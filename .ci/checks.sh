@@ -13,6 +13,19 @@ check() {
     "$@" || failures+=("$*")
 }
 
+# Runs the checks of a function with the lowest priority, so that they use the time in which tests wait.
+start_in_background() {
+    background_log=$(mktemp)
+    (failures=() && renice -n 19 -p "$BASHPID" >/dev/null && "$1" && finish) &>"$background_log" &
+    background_pid=$!
+}
+
+# Waits for these checks, prints their output, and remembers their failures.
+wait_for_background() {
+    wait "$background_pid" || failures+=("in the background: $(sed -n 's/^failed: //p' "$background_log" | paste -sd';')")
+    cat "$background_log" && rm "$background_log"
+}
+
 # Ends the script, with an error if a check has failed.
 finish() {
     printf '\n== done (at %d s)\n' "$SECONDS"
