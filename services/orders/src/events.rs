@@ -8,6 +8,15 @@ use tidings::prelude::*;
 pub struct OrderPlaced {
     pub order_id: String,
     pub cents: u64,
+    #[serde(default)]
+    pub items: Vec<Item>,
+}
+
+/// One line of an order.
+#[derive(Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+pub struct Item {
+    pub sku: String,
+    pub quantity: u16,
 }
 
 /// A customer wants to cancel an order.
@@ -53,11 +62,20 @@ pub struct ParcelFailed {
     pub reason: String,
 }
 
+/// An order waits for its payment. This comes once, however often the customer has sent the order.
+#[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
+#[event(topic = "order-results", type = "order.accepted.v1", key = order_id)]
+pub struct OrderAccepted {
+    pub order_id: String,
+    pub cents: u64,
+}
+
 /// An order is paid, so the warehouse may ship it.
 #[derive(Event, Serialize, Deserialize, JsonSchema, Clone, Debug, PartialEq, Eq)]
 #[event(topic = "order-results", type = "order.paid.v1", key = order_id)]
 pub struct OrderPaid {
     pub order_id: String,
+    pub items: Vec<Item>,
 }
 
 /// An order will not be shipped.

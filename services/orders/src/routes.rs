@@ -8,10 +8,17 @@ use tidings::axum::routing::put;
 use tidings::axum::{Json, Router};
 use tidings::prelude::*;
 
-use crate::events::{CancelRequested, Cancellation, OrderPlaced, PaymentCaptured};
+use crate::events::{CancelRequested, Cancellation, Item, OrderPlaced, PaymentCaptured};
 use crate::saga::{Order, Orders};
 
 type Answer = Result<Json<Order>, (StatusCode, String)>;
+
+#[derive(Deserialize)]
+struct Basket {
+    cents: u64,
+    #[serde(default)]
+    items: Vec<Item>,
+}
 
 #[derive(Deserialize)]
 struct Amount {
@@ -31,9 +38,9 @@ pub fn routes(publisher: Publisher) -> Router {
 async fn place(
     State(publisher): State<Publisher>,
     Path(order_id): Path<String>,
-    Json(Amount { cents }): Json<Amount>,
+    Json(Basket { cents, items }): Json<Basket>,
 ) -> Answer {
-    answer(publisher.ask_state::<Orders>(&OrderPlaced { order_id, cents }, 2.secs()).await)
+    answer(publisher.ask_state::<Orders>(&OrderPlaced { order_id, cents, items }, 2.secs()).await)
 }
 
 async fn pay(

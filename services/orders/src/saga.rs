@@ -15,8 +15,8 @@ use std::time::Duration;
 use tidings::prelude::*;
 
 use crate::events::{
-    CancelRequested, Cancellation, OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed,
-    ParcelShipped, PaymentCaptured, RefundDue,
+    CancelRequested, Cancellation, Item, OrderAccepted, OrderCancelled, OrderPaid, OrderPlaced,
+    ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
 };
 
 /// An order is cancelled if it is not paid within this time.
@@ -30,6 +30,7 @@ const UNPAID: &str = "unpaid";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     pub cents: u64,
+    pub items: Vec<Item>,
     pub status: Status,
     /// All payments that were used or refunded, so that a repeated report changes nothing.
     pub payment_ids: BTreeSet<String>,
@@ -78,7 +79,9 @@ impl Orders {
         if order.status != Status::NotPlaced {
             return Err(Failure::skip("the order was placed before"));
         }
-        (order.cents, order.status) = (event.cents, Status::Unpaid);
+        let OrderPlaced { order_id, cents, items } = event;
+        (order.cents, order.items, order.status) = (cents, items, Status::Unpaid);
+        cx.emit(OrderAccepted { order_id, cents });
         cx.cancel_expiry();
         cx.set_timer(UNPAID, PAY_WITHIN);
         Ok(())
@@ -97,7 +100,7 @@ impl Orders {
         if order.status == Status::Unpaid && cents == order.cents {
             order.status = Status::Paid { payment_id };
             cx.cancel_timer(UNPAID);
-            cx.emit(OrderPaid { order_id });
+            cx.emit(OrderPaid { order_id, items: order.items.clone() });
             return Ok(());
         }
         if order.status == Status::NotPlaced {

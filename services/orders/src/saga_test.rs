@@ -5,15 +5,15 @@ use tidings::testkit::TestNode;
 use tokio::time::sleep;
 
 use crate::events::{
-    CancelRequested, Cancellation, OrderCancelled, OrderPaid, OrderPlaced, ParcelFailed,
-    ParcelShipped, PaymentCaptured, RefundDue,
+    CancelRequested, Cancellation, OrderAccepted, OrderCancelled, OrderPaid, OrderPlaced,
+    ParcelFailed, ParcelShipped, PaymentCaptured, RefundDue,
 };
 use crate::{Order, Orders, PAY_WITHIN, Status};
 
 const ID: &str = "A-1";
 
 fn placed() -> OrderPlaced {
-    OrderPlaced { order_id: ID.to_owned(), cents: 950 }
+    OrderPlaced { order_id: ID.to_owned(), cents: 950, items: Vec::new() }
 }
 
 fn payment(payment_id: &str) -> PaymentCaptured {
@@ -67,6 +67,7 @@ async fn repeated_report_changes_nothing_and_second_payment_is_refunded() {
 
     assert_eq!(status(order), Status::Paid { payment_id: "P-1".to_owned() });
     assert_eq!(node.published::<RefundDue>().await, [refund("P-2")]);
+    assert_eq!(node.published::<OrderAccepted>().await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
