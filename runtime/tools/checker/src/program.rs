@@ -18,14 +18,20 @@ pub struct ProgramSummary {
     pub allowed: BTreeMap<String, Allowance>,
     /// Set if the user has a final check.
     pub check: Option<FinalCheck>,
+    /// The failures of the user's load command and outboxes.
+    #[serde(default)]
+    pub source_failures: Vec<ProgramFailure>,
 }
 
 /// The result of the command with which a user checks the effects of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalCheck {
     pub command: String,
-    /// How it ended, with its last lines. `None` if it has passed.
+    /// How it ended. `None` if it has passed.
     pub failure: Option<String>,
+    /// Its last lines, each quoted after a line break.
+    #[serde(default)]
+    pub output: String,
 }
 
 /// The events of one published type.
@@ -89,7 +95,7 @@ pub struct Allowance {
 }
 
 /// Why a program fails its run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramFailure {
     /// A description of the failure.
     pub what: String,
@@ -111,7 +117,10 @@ impl ProgramSummary {
         let unhandled = self.types.iter().filter_map(|it| self.unhandled_type(it));
         let idle = groups().filter_map(|(name, group)| self.idle_group(name, group));
         let useless = groups().filter_map(|(name, group)| self.without_success(name, group));
-        dead.chain(stuck)
+        let sources = self.source_failures.iter().cloned();
+        sources
+            .chain(dead)
+            .chain(stuck)
             .chain(unhandled)
             .chain(idle)
             .chain(useless)
@@ -120,9 +129,9 @@ impl ProgramSummary {
     }
 
     pub fn failed_check(&self) -> Option<ProgramFailure> {
-        let FinalCheck { command, failure } = self.check.as_ref()?;
+        let FinalCheck { command, failure, output } = self.check.as_ref()?;
         Some(ProgramFailure {
-            what: format!("the final check `{command}` {}", failure.as_ref()?),
+            what: format!("the final check `{command}` {}{output}", failure.as_ref()?),
             help: "its whole output is beside the history".to_owned(),
         })
     }

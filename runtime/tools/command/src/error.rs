@@ -157,6 +157,9 @@ impl From<LaunchError> for CliError {
                 let help = "build it, or correct `command` in the project file; a path is relative to that file";
                 return Self::Usage { what, help };
             }
+            LaunchError::HookFailed { key, .. } => {
+                ("T0614", format!("its output is above; it is `{key}` in the project file"))
+            }
             LaunchError::InstancePortInUse { .. } => (
                 "T0616",
                 "stop the process that uses it, or change `port` in the project file".into(),

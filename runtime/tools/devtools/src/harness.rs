@@ -41,7 +41,9 @@ pub mod broker;
 
 mod breaker;
 
-pub mod final_check;
+mod outboxes;
+
+pub mod user_command;
 
 pub mod run;
 

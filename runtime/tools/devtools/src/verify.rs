@@ -41,16 +41,17 @@ use tidings_types::seam::{Rng, SplitMix};
 use crate::harness::bank::run::BankPlan;
 use crate::harness::bank::{run as bank_run, service as bank_service};
 use crate::harness::broker::FAILING_GROUP;
-use crate::harness::final_check::CheckCommand;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
-use crate::harness::nemesis::{ServiceSetup, System};
+use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
 use crate::harness::run::{self, RunPlan, Screen};
 use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault};
 use crate::harness::services::GROUPS;
+use crate::harness::user_command::UserCommand;
 use crate::harness::workload::{Stream, TOPIC, Workload};
 use crate::verify::bank::BankReport;
 use crate::verify::project::{NewVersion, parse_new_version};
+use crate::verify::publishers::PublishFile;
 use crate::verify::report::{VerifyReport, VerifyResult};
 use crate::verify::setup::{Broker, Dir, file_failed, free_name};
 use crate::verify::system::{Builder, Deployment};
@@ -167,6 +168,9 @@ pub struct Args {
     /// Interval between SIGKILLs to all processes at once, or to all instances with --kill instance; 0s disables them
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     kill_all_every: Duration,
+    /// Interval between SIGKILLs to the dependencies of the project, such as its database, one after the other; 0s disables them
+    #[arg(long, default_value = "0s", requires = "project", value_parser = parse_duration, value_name = "DURATION")]
+    kill_dependency_every: Duration,
     /// Interval between SIGSTOPs of up to 1.5 s; 0s disables them
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     pause_every: Duration,
@@ -268,18 +272,37 @@ impl Args {
         self.publish.clone().or_else(|| Some(project?.with_file_name(PUBLISH_FILE)))
     }
 
-    /// The flag runs in the current directory, and the `check` of the publish file runs beside that file.
-    fn check_command(&self, of_file: Option<String>, log: &Path) -> Option<CheckCommand> {
-        let (line, work_dir) = match &self.check {
-            Some(line) => (line.clone(), ".".into()),
-            None => (of_file?, self.publish_file()?.with_file_name(".")),
-        };
-        Some(CheckCommand { line, work_dir, log: log.with_extension("check.log") })
+    /// The load and the final check. `--check` runs in the current directory, and the commands of the publish file
+    /// run beside that file.
+    fn user_commands(
+        &self,
+        file: Option<&PublishFile>,
+        project: Option<&Project>,
+        log: &Path,
+    ) -> [Option<UserCommand>; 2] {
+        let beside_file =
+            |line: &Option<String>| Some((line.clone()?, self.publish_file()?.with_file_name(".")));
+        let load = file.and_then(|file| beside_file(&file.load));
+        let check = self.check.clone().map(|line| (line, ".".into()));
+        let check = check.or_else(|| beside_file(&file?.check));
+        [(load, "load.log"), (check, "check.log")].map(|(command, extension)| {
+            let (line, work_dir) = command?;
+            let env = project.map(|project| project.env.clone()).unwrap_or_default();
+            Some(UserCommand { line, work_dir, env, log: log.with_extension(extension) })
+        })
     }
 
     /// Refuses faults that would hit nothing.
-    fn check(&self, n_nodes: u16) -> Result<(), CliError> {
+    fn check(&self, n_nodes: u16, project: Option<&Project>) -> Result<(), CliError> {
         let usage = |what: &str, help| Err(CliError::Usage { what: what.to_owned(), help });
+        if !self.kill_dependency_every.is_zero()
+            && project.is_none_or(|it| it.dependencies.is_empty())
+        {
+            return usage(
+                "this run has no dependency to kill",
+                "add [dependencies.NAME] to the project file",
+            );
+        }
         if self.rate.is_some() && self.project.is_some() && self.workload.is_none() {
             return usage("--rate does not apply to a project", "set `rate` in the publish file");
         }
@@ -321,6 +344,7 @@ impl Args {
             n_nodes,
             kill_interval: self.kill_interval(),
             kill_all_interval: self.kill_all_every,
+            kill_dependency_interval: self.kill_dependency_every,
             suspension_interval: self.pause_every,
             suspension: if self.broker.is_some() { BROKER_SUSPENSION } else { Duration::ZERO },
             restart_interval: self.restart_rolling + self.join_every,
@@ -374,7 +398,12 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let seed = args.seed.unwrap_or_else(random_seed);
-    let (plan, dir, _held) = plan(&args, seed)?;
+    let project = args.project.as_deref().map(Project::load).transpose()?;
+    if let Some(build) = project.as_ref().and_then(|project| project.build.as_ref()) {
+        context.output.hint(&format!("build: {}", build.line));
+        runtime.block_on(build.run())?;
+    }
+    let (plan, dir, _held) = plan(&args, project.as_ref(), seed)?;
     let (output, history) = (&context.output, plan.history.clone());
     output.hint(&format!(
         "{}, fdatasync before each ack   seed {seed}\n{} events/s for {}, {} faults planned",
@@ -418,62 +447,55 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     print_report(context, report.with_command(command(&args, seed)))
 }
 
-fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
-    let project = args.project.as_deref().map(Project::load).transpose()?;
-    let n_nodes = args.nodes.or_else(|| project.as_ref()?.nodes).unwrap_or(1);
-    args.check(n_nodes)?;
+fn plan(
+    args: &Args,
+    project: Option<&Project>,
+    seed: u64,
+) -> Result<(RunPlan, Dir, File), CliError> {
+    let n_nodes = args.nodes.or_else(|| project?.nodes).unwrap_or(1);
+    args.check(n_nodes, project)?;
     let dir = Dir::new(args.data.as_deref())?;
     let folder = Path::new(FOLDER);
     fs::create_dir_all(folder).map_err(|error| file_failed(folder, &error))?;
     let (name, held) = free_name(folder, seed)?;
     let Args { rate, wall, keys, size, .. } = *args;
-    let (streams, allowed, check) = match args
-        .publish_file()
-        .as_deref()
-        .map(publishers::read)
-        .transpose()?
-    {
-        Some(file) => (file.publish, Some(file.group), file.check),
+    let file = args.publish_file().as_deref().map(publishers::read).transpose()?;
+    let (streams, allowed) = match &file {
+        Some(file) => (file.publish.clone(), Some(file.group.clone())),
         None => {
             let topic = args.test_groups().1.to_owned();
-            (vec![Stream { topic, ..Stream::of_own(rate.unwrap_or(RATE), keys, size) }], None, None)
+            (vec![Stream { topic, ..Stream::of_own(rate.unwrap_or(RATE), keys, size) }], None)
         }
     };
     let workload = Workload { seed, wall, streams };
     let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
-    let (program, deployments) = programs(args, project.as_ref(), &workload)?;
-    let faults = args.faults(n_first, &deployments);
+    let faults = args.faults(n_first, &programs(args, project, &workload)?.1);
     let planned = schedule::plan(seed, args.wall, faults);
     let attempts_max = if allowed.is_none() { ATTEMPTS_MAX } else { 0 };
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
-    let (log, mut dead_letters) = (folder.join(&name), None);
-    // A broker keeps the topics of earlier runs.
-    let new_name = |topic: &str| format!("tidings-verify-{seed}-{}-{topic}", std::process::id());
-    let there = |topic: &str| args.topic.clone().unwrap_or_else(|| new_name(topic));
-    let broker = args.broker.clone().map(|url| {
-        let topics = workload.streams.iter().map(|stream| &stream.topic);
-        let topics: Vec<_> = topics.map(|topic| format!("{topic}={}", there(topic))).collect();
-        Broker { url, topics: topics.join(",") }
-    });
-    if let Some(broker) = &broker {
-        let (topic, files) = (there(TOPIC), (&dir, log.as_path()));
-        dead_letters = Some(setup::dead_letters(broker, &topic, FAILING_GROUP, files)?);
-    }
+    let log = folder.join(&name);
+    let (broker, dead_letters) = plan_broker(args, &workload, (&dir, &log))?.unzip();
     let nodes = match broker {
         Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
         None => temporary::cluster(dir.scratch(), n_first, n_later)?,
     };
+    let project = project.map(|project| system::with_own_ports(project, &nodes)).transpose()?;
+    let project = project.as_ref();
+    let (program, deployments) = programs(args, project, &workload)?;
     let is_alone = nodes.len() == 1 && deployments.is_empty();
     let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), &program, &dir, &log)?;
     let system = System { processes, n_nodes: n_first + n_later, n_first, ..System::default() };
     let has_proxies = !args.partition_every.is_zero();
-    let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, system };
+    let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, project, system };
     let system = builder.build(deployments)?;
     let history = folder.join(format!("{name}.jsonl"));
+    let [load, check] = args.user_commands(file.as_ref(), project, &log);
     let plan = RunPlan {
-        check: args.check_command(check, &log),
-        programs_left_out: project.as_ref().map(project::left_out).unwrap_or_default(),
+        load,
+        check,
+        outboxes: project.map(|it| it.node_settings.outboxes.clone()).unwrap_or_default(),
+        programs_left_out: project.map(project::left_out).unwrap_or_default(),
         flags_without_effect: schedule::flags_without_effect(faults, &planned),
         workload,
         planned,
@@ -484,6 +506,23 @@ fn plan(args: &Args, seed: u64) -> Result<(RunPlan, Dir, File), CliError> {
         dead_letters,
     };
     Ok((plan, dir, held))
+}
+
+/// The broker of the run, if it has one, and the node that copies the dead letters back from there.
+fn plan_broker(
+    args: &Args,
+    workload: &Workload,
+    files: (&Dir, &Path),
+) -> Result<Option<(Broker, NodeSetup)>, CliError> {
+    let Some(url) = args.broker.clone() else { return Ok(None) };
+    // A broker keeps the topics of earlier runs.
+    let prefix = format!("tidings-verify-{}-{}", workload.seed, std::process::id());
+    let there = |topic: &str| args.topic.clone().unwrap_or_else(|| format!("{prefix}-{topic}"));
+    let topics = workload.streams.iter().map(|stream| &stream.topic);
+    let topics: Vec<_> = topics.map(|topic| format!("{topic}={}", there(topic))).collect();
+    let broker = Broker { url, topics: topics.join(",") };
+    let dead_letters = setup::dead_letters(&broker, &there(TOPIC), FAILING_GROUP, files)?;
+    Ok(Some((broker, dead_letters)))
 }
 
 /// The command that each node runs, and the services that run as instances.
@@ -599,6 +638,7 @@ fn command(args: &Args, seed: u64) -> String {
         ("kill-every", interval(args.kill_every), ""),
         ("kill", victims.get_name().to_owned(), "any"),
         ("kill-all-every", show_duration(args.kill_all_every), "0s"),
+        ("kill-dependency-every", show_duration(args.kill_dependency_every), "0s"),
         ("pause-every", show_duration(args.pause_every), "0s"),
         ("partition-every", show_duration(args.partition_every), "0s"),
         ("break-every", interval(args.break_every), ""),

@@ -14,15 +14,15 @@ use tidings_config::file::file_of;
 use tidings_config::key::variable;
 use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
 use tidings_types::id::NodeId;
-use tidings_types::limits::DRAIN_TIMEOUT;
 
-use crate::daemon::{DATA, Daemon, OWN_NAME, Stopped, stop_all};
+use crate::daemon::{DATA, Daemon, OWN_NAME, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, make_private_dir, removed, write_private_file};
 use crate::instance::{self, INSTANCES, Instance};
 use crate::lone_node::LoneNode;
-use crate::node::{ClusterNode, StartedNode};
+use crate::node::{self, ClusterNode, StartedNode};
 use crate::process::NodeCommand;
+use crate::project::Project;
 use crate::{certificates, ports};
 
 /// Not `.tidings` itself: that is the data directory of a lone node.
@@ -32,6 +32,8 @@ const FILE_HEAD: &str =
     "# Written by `tidings up`. `tidings down --wipe` removes the cluster with its data.\n";
 const SETTINGS_HEAD: &str =
     "# Written by `tidings up`, which keeps changes except to ids, paths and ports.\n";
+/// In the directory of a node, this file records the settings that the project gave to its last start.
+const VARIABLES: &str = "project.env";
 const CREDENTIALS: &str = "credentials";
 /// Settings that differ between the nodes or are meant for instances, so variables must not set them.
 const OWN_KEYS: [&str; 11] = [
@@ -64,6 +66,9 @@ struct ClusterFile {
     work_dir: PathBuf,
     /// The project file that `tidings up` has used last.
     project: Option<PathBuf>,
+    /// The settings that this project gives to the nodes, as environment variables.
+    #[serde(default)]
+    variables: BTreeMap<String, String>,
     /// HTTP port of each node. The next two ports are for the other nodes and for instances.
     ports: BTreeMap<String, u16>,
     /// The nodes that join the other nodes if they have no data. The rest create the cluster
@@ -117,6 +122,7 @@ impl Cluster {
             program,
             work_dir: work_dir()?,
             project: None,
+            variables: BTreeMap::new(),
             ports: ports.collect(),
             joined: BTreeSet::new(),
             newest: 0,
@@ -178,9 +184,20 @@ impl Cluster {
         self.file.project.as_deref()
     }
 
-    pub fn set_project_file(&mut self, file: &Path) -> Result<(), LaunchError> {
-        self.file.project = Some(file.to_owned());
+    /// From now on, nodes start with the settings of this project.
+    pub fn set_project(&mut self, project: &Project) -> Result<(), LaunchError> {
+        self.file.project = Some(project.file.clone());
+        self.file.variables.clone_from(&project.node_variables);
         self.write_file()
+    }
+
+    /// Whether the project has changed its settings for the nodes since the last start of this node.
+    pub fn is_outdated(&self, node: &ClusterNode) -> bool {
+        fs::read_to_string(node.dir.join(VARIABLES)).unwrap_or_default() != self.variables_text()
+    }
+
+    fn variables_text(&self) -> String {
+        self.file.variables.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
     }
 
     /// Adds a node that will join the other nodes, with this id or a larger one.
@@ -279,18 +296,19 @@ impl Cluster {
         command.hidden_variables = OWN_KEYS.map(variable).into();
         let file = absolute(&node.settings_file())?.display().to_string();
         command.variables.push(("TIDINGS_CONFIG".to_owned(), file));
+        command.variables.extend(self.file.variables.clone());
+        write_private_file(&node.dir.join(VARIABLES), &self.variables_text())?;
         command.work_dir = Some(self.file.work_dir.clone());
         Ok(StartedNode { launch: node.daemon().start(command)?, node })
     }
 
-    /// Stops the instances, which need the nodes to confirm their last outcomes, and then the nodes.
+    /// Stops the instances, which need the nodes to confirm their last outcomes, then the nodes, and then the dependencies.
     pub async fn stop(&self) -> Result<Vec<Stopped>, LaunchError> {
-        let mut stopped = instance::stop(&self.instances()?).await?;
-        let nodes = self.nodes().into_iter().map(|node| {
-            let timeout = node.config().map_or(DRAIN_TIMEOUT, |config| config.node.drain_timeout);
-            (node.daemon(), timeout)
-        });
-        stopped.extend(stop_all(&nodes.collect::<Vec<_>>()).await?);
+        let (dependencies, instances): (Vec<_>, Vec<_>) =
+            self.instances()?.into_iter().partition(Instance::is_dependency);
+        let mut stopped = instance::stop(&instances).await?;
+        stopped.extend(node::stop(&self.nodes()).await?);
+        stopped.extend(instance::stop(&dependencies).await?);
         Ok(stopped)
     }
 

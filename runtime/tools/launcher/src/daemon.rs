@@ -8,18 +8,16 @@ use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::error::LaunchError;
 use crate::files::write_private_file;
 use crate::name::ProcessName;
-use crate::node_lock;
-use crate::process::NodeCommand;
+use crate::process::{KILL_TIMEOUT, NodeCommand};
 use crate::ready_check::Started;
+use crate::{node_lock, process_tree};
 
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How long the system may take to end a killed process.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A process ends this long after `node.drain_timeout`, whatever its handlers do.
 const EXIT_MARGIN: Duration = Duration::from_secs(5);
 /// Longer logs are not searched for their last lines.
@@ -50,12 +48,30 @@ pub struct Launch {
     log_start: u64,
 }
 
+/// The signal that asks a program to stop.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum StopSignal {
+    #[default]
+    Term,
+    Int,
+}
+
+impl From<StopSignal> for Signal {
+    fn from(signal: StopSignal) -> Self {
+        match signal {
+            StopSignal::Term => Self::TERM,
+            StopSignal::Int => Self::INT,
+        }
+    }
+}
+
 /// How a daemon was stopped.
 #[derive(Debug, Serialize)]
 pub struct Stopped {
     #[serde(flatten)]
     pub name: ProcessName,
-    /// The signal that ended it, `TERM` or `KILL`; `None` if it did not run.
+    /// The signal that ended it, `TERM`, `INT` or `KILL`; `None` if it did not run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub signal: Option<&'static str>,
     pub duration_ms: u64,
@@ -128,6 +144,7 @@ impl Daemon {
         if [Signal::STOP, Signal::CONT].contains(&signal) {
             // No wrapper passes these on. The call fails if the process leads no group.
             let _ = kill_process_group(pid, signal);
+            process_tree::signal(pid, signal);
         }
         match kill_process(pid, signal) {
             // The process ended at this moment.
@@ -139,16 +156,19 @@ impl Daemon {
         }
     }
 
-    /// Sends SIGKILL, and waits until the process is gone. Returns the process if it was running.
+    /// Sends SIGKILL, and waits until the process and its descendants are gone. Returns the process if it was running.
     pub async fn kill(&self) -> Result<Option<Pid>, LaunchError> {
-        let Some(pid) = self.signal(Signal::KILL)? else { return Ok(None) };
-        // Its children would keep the lock of the log. The call fails if it has none.
+        let Some(pid) = self.process() else { return Ok(None) };
+        let tree = process_tree::kill(pid);
+        // Its orphans would keep the lock of the log. The call fails if it has none.
         let _ = kill_process_group(pid, Signal::KILL);
         let deadline = Instant::now() + KILL_TIMEOUT;
         while Instant::now() < deadline {
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             // The program may have started the node in a process of its own.
-            if self.signal(Signal::KILL)?.is_none() {
+            if self.signal(Signal::KILL)?.is_none()
+                && tree.iter().copied().all(node_lock::has_ended)
+            {
                 return Ok(Some(pid));
             }
         }
@@ -159,22 +179,31 @@ impl Daemon {
     ///
     /// A wrapper such as `npm start` may end without passing SIGTERM on. Only then do its children get the signal from
     /// here, because many programs take a second signal as the order to end at once.
-    async fn wait_or_kill(&self, pid: Pid, deadline: Instant) -> Result<&'static str, LaunchError> {
+    async fn wait_or_kill(
+        &self,
+        pid: Pid,
+        signal: StopSignal,
+        deadline: Instant,
+    ) -> Result<&'static str, LaunchError> {
         let has_children =
             || test_kill_process_group(pid).is_ok() && node_lock::is_held(&self.log_file());
         let mut is_passed_on = false;
         while self.process().is_some() || has_children() {
             if deadline <= Instant::now() {
+                self.kill().await?;
                 // This fails if the group is empty.
                 let _ = kill_process_group(pid, Signal::KILL);
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-                return self.kill().await.map(|_| "KILL");
+                return Ok("KILL");
             } else if !is_passed_on && node_lock::has_ended(pid) {
-                is_passed_on = kill_process_group(pid, Signal::TERM).is_ok();
+                is_passed_on = kill_process_group(pid, signal.into()).is_ok();
             }
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
-        Ok("TERM")
+        Ok(match signal {
+            StopSignal::Term => "TERM",
+            StopSignal::Int => "INT",
+        })
     }
 
     /// The last lines of its log, after this position.
@@ -219,23 +248,25 @@ impl Launch {
     }
 }
 
-/// Stops daemons with SIGTERM, and kills each daemon that needs much longer than its drain timeout.
-pub(crate) async fn stop_all(daemons: &[(Daemon, Duration)]) -> Result<Vec<Stopped>, LaunchError> {
+/// Stops daemons with their signals, and kills each daemon that needs much longer than its drain timeout.
+pub(crate) async fn stop_all(
+    daemons: &[(Daemon, StopSignal, Duration)],
+) -> Result<Vec<Stopped>, LaunchError> {
     let began = Instant::now();
     // All at once: a node that stops waits for the other nodes to confirm its last outcomes.
     let mut terminated = Vec::new();
-    for (daemon, _) in daemons {
-        terminated.push(daemon.signal(Signal::TERM)?);
+    for (daemon, signal, _) in daemons {
+        terminated.push(daemon.signal((*signal).into())?);
     }
     // A suspended process reacts to no other signal until it gets this signal.
-    for (daemon, _) in daemons {
+    for (daemon, ..) in daemons {
         daemon.signal(Signal::CONT)?;
     }
     let mut stopped = Vec::new();
-    for ((daemon, drain_timeout), pid) in daemons.iter().zip(terminated) {
+    for ((daemon, signal, drain_timeout), pid) in daemons.iter().zip(terminated) {
         let deadline = began + *drain_timeout + EXIT_MARGIN;
         let signal = match pid {
-            Some(pid) => Some(daemon.wait_or_kill(pid, deadline).await?),
+            Some(pid) => Some(daemon.wait_or_kill(pid, *signal, deadline).await?),
             None => None,
         };
         let duration_ms = if pid.is_some() { began.elapsed().as_millis() as u64 } else { 0 };

@@ -15,7 +15,7 @@ use tidings_types::name::CredentialName;
 use crate::cluster::Cluster;
 use crate::daemon::{Launch, Stopped};
 use crate::error::LaunchError;
-use crate::files::{absolute, file_names};
+use crate::files::{absolute, file_names, make_private_dir};
 use crate::instance::{self, Instance, StartRecord};
 use crate::name::InstanceName;
 use crate::process::NodeCommand;
@@ -26,7 +26,7 @@ use crate::{credentials, ports};
 /// Longer than the time after which an instance gives up its search for a node.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A project on a cluster whose nodes run.
+/// A project on a cluster. Only its dependencies can start while the nodes do not run.
 pub struct Deployment<'a> {
     pub cluster: &'a Cluster,
     pub project: &'a Project,
@@ -51,36 +51,67 @@ pub enum Step<'a> {
 }
 
 impl Deployment<'_> {
+    /// Makes the dependencies match the project file, as [`Self::apply`] does for the services.
+    pub async fn apply_dependencies(&self) -> Result<(), LaunchError> {
+        let mut instances = self.cluster.instances()?;
+        instances.retain(|it| {
+            it.is_dependency() || self.service_of(it).is_ok_and(ProjectService::is_dependency)
+        });
+        let kept = self.remove_surplus(&self.project.dependencies, instances).await?;
+        self.update(&self.project.dependencies, &kept).await?;
+        // The setup needs them, and an earlier `up` may have left one that is not ready.
+        self.wait_for_running(&kept).await
+    }
+
     /// Makes credentials and instances match the project file. Running instances stay untouched,
     /// unless they are surplus or their settings have changed.
     pub async fn apply(&self) -> Result<(), LaunchError> {
+        let mut instances = self.cluster.instances()?;
+        instances.retain(|it| !it.is_dependency());
+        let kept = self.remove_surplus(&self.project.services, instances).await?;
+        self.withdraw_unused_credentials().await?;
+        for service in &self.project.services {
+            create_topics(&self.cluster.client()?, service).await?;
+            self.provide_credential(service).await?;
+        }
+        self.update(&self.project.services, &kept).await
+    }
+
+    /// Removes the instances that these programs do not need, and returns the other instances that run.
+    async fn remove_surplus(
+        &self,
+        programs: &[ProjectService],
+        instances: Vec<Instance>,
+    ) -> Result<Vec<Instance>, LaunchError> {
         let (mut surplus, mut kept) = (Vec::new(), Vec::new());
-        for instance in self.cluster.instances()? {
+        for instance in instances {
             let InstanceName { service, number } = &instance.name;
-            let record = instance.record()?;
-            match self.project.service(service.as_str()) {
+            let port = instance.record()?.port;
+            match programs.iter().find(|program| program.name == *service) {
                 // Its new port may be the old port of another instance, so all of them stop first.
-                Ok(service)
-                    if service.port_of(*number).is_some_and(|it| Some(it) != record.port) =>
-                {
+                Some(service) if service.port_of(*number).is_some_and(|it| Some(it) != port) => {
                     surplus.push(instance);
                 }
-                Ok(service) if *number <= service.n_instances => {
-                    kept.push((instance, record));
-                }
+                Some(service) if *number <= service.n_instances => kept.push(instance),
                 _ => surplus.push(instance),
             }
         }
         self.remove(&surplus).await?;
-        self.withdraw_unused_credentials().await?;
-        let mut wanted = Vec::new();
-        for service in &self.project.services {
-            create_topics(&self.cluster.client()?, service).await?;
-            self.provide_credential(service).await?;
-            wanted.extend(self.first_instances(service, service.n_instances));
-        }
+        kept.retain(Instance::is_running);
+        Ok(kept)
+    }
+
+    /// Starts the missing instances of these programs, and replaces the running ones whose settings have changed.
+    async fn update(
+        &self,
+        programs: &[ProjectService],
+        running: &[Instance],
+    ) -> Result<(), LaunchError> {
+        let wanted: Vec<_> =
+            programs.iter().flat_map(|it| self.first_instances(it, it.n_instances)).collect();
         let (mut current, mut outdated) = (Vec::new(), Vec::new());
-        for (instance, record) in kept.into_iter().filter(|(instance, _)| instance.is_running()) {
+        for instance in running.iter().cloned() {
+            let record = instance.record()?;
             let has_port = self.service_of(&instance)?.has_port;
             let is_current = has_port == record.port.is_some()
                 && self.command(&instance, record.port)?.1 == record;
@@ -153,6 +184,9 @@ impl Deployment<'_> {
     /// Finds a missing program or an unreachable cluster before any instance is stopped.
     async fn prepare(&self, service: &ProjectService) -> Result<(), LaunchError> {
         service.check_program()?;
+        if service.is_dependency() {
+            return Ok(());
+        }
         create_topics(&self.cluster.client()?, service).await?;
         self.provide_credential(service).await
     }
@@ -256,6 +290,9 @@ impl Deployment<'_> {
     fn start(&self, instance: &Instance, port: Option<u16>) -> Result<Launch, LaunchError> {
         let (command, record) = self.command(instance, port)?;
         instance.write_record(&record)?;
+        if record.is_dependency {
+            make_private_dir(&instance.daemon().data_dir())?;
+        }
         instance.daemon().start(command)
     }
 
@@ -290,6 +327,7 @@ impl Deployment<'_> {
         let connect = match service.protocol {
             Protocol::Instance => self.cluster.instances_addresses(),
             Protocol::Http => vec![self.cluster.servers()],
+            Protocol::None => Vec::new(),
         };
         let command = service.command(Placement {
             connect: &connect,
@@ -302,6 +340,8 @@ impl Deployment<'_> {
         let record = StartRecord {
             port,
             checks: service.ready_checks(port),
+            is_dependency: service.is_dependency(),
+            stop_signal: service.stop_signal,
             drain_timeout: drain_timeout(service),
             program: service.program.clone(),
             arguments: service.arguments.clone(),

@@ -59,6 +59,8 @@ pub enum LaunchError {
     NoService { file: PathBuf, name: String, known: String },
     #[error("the service {service} has no executable program `{}`", program.display())]
     NoServiceProgram { service: CredentialName, program: PathBuf },
+    #[error("the {key} command `{line}` {reason}")]
+    HookFailed { key: &'static str, line: String, reason: String },
     #[error("{instance} cannot use port {port}: {cause}")]
     InstancePortInUse { instance: InstanceName, port: u16, cause: io::Error },
     /// `status` is `None` if another command has started the process.

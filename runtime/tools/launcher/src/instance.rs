@@ -7,7 +7,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use tidings_types::limits::DRAIN_TIMEOUT;
 
-use crate::daemon::{Daemon, Stopped, stop_all};
+use crate::daemon::{Daemon, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
 use crate::files::{file_names, make_private_dir, removed, write_private_file};
 use crate::name::{InstanceName, ProcessName};
@@ -16,7 +16,7 @@ use crate::ready_check::ReadyCheck;
 /// The directory of all instances, in the directory of the cluster.
 pub(crate) const INSTANCES: &str = "instances";
 
-/// An instance that may or may not run.
+/// An instance that may or may not run. A dependency has one instance.
 #[derive(Clone, Debug)]
 pub struct Instance {
     pub name: InstanceName,
@@ -31,6 +31,10 @@ pub(crate) struct StartRecord {
     /// The HTTP port on 127.0.0.1. A client of the HTTP API may have none.
     pub(crate) port: Option<u16>,
     pub(crate) checks: Vec<ReadyCheck>,
+    #[serde(default)]
+    pub(crate) is_dependency: bool,
+    #[serde(default)]
+    pub(crate) stop_signal: StopSignal,
     pub(crate) drain_timeout: Duration,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,
@@ -59,6 +63,11 @@ impl Instance {
         self.daemon().process().is_some()
     }
 
+    /// Whether it was started as a dependency.
+    pub fn is_dependency(&self) -> bool {
+        self.record().is_ok_and(|record| record.is_dependency)
+    }
+
     pub(crate) fn record(&self) -> Result<StartRecord, LaunchError> {
         let path = self.record_file();
         let read = || serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from);
@@ -85,7 +94,10 @@ impl Instance {
 
 /// Stops these instances gracefully, all at once.
 pub async fn stop(instances: &[Instance]) -> Result<Vec<Stopped>, LaunchError> {
-    // A damaged record must not keep any instance running.
-    let drain_timeout = |it: &Instance| it.record().map_or(DRAIN_TIMEOUT, |it| it.drain_timeout);
-    stop_all(&instances.iter().map(|it| (it.daemon(), drain_timeout(it))).collect::<Vec<_>>()).await
+    let with_terms = |instance: &Instance| match instance.record() {
+        Ok(record) => (instance.daemon(), record.stop_signal, record.drain_timeout),
+        // A damaged record must not keep any instance running.
+        Err(_) => (instance.daemon(), StopSignal::Term, DRAIN_TIMEOUT),
+    };
+    stop_all(&instances.iter().map(with_terms).collect::<Vec<_>>()).await
 }

@@ -31,11 +31,15 @@ pub mod certificates;
 
 pub mod ports;
 
+pub mod node_lock;
+
+mod process_tree;
+
 pub mod process;
 
-pub mod temporary;
+pub mod hook;
 
-pub mod node_lock;
+pub mod temporary;
 
 pub mod ready_check;
 

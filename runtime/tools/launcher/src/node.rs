@@ -6,8 +6,9 @@ use rustix::process::Pid;
 use tidings_config::config::Config;
 use tidings_config::load::{Options, load_from};
 use tidings_types::id::NodeId;
+use tidings_types::limits::DRAIN_TIMEOUT;
 
-use crate::daemon::{Daemon, Launch};
+use crate::daemon::{Daemon, Launch, StopSignal, Stopped, stop_all};
 use crate::error::LaunchError;
 use crate::lone_node::IDENTITY;
 use crate::name::ProcessName;
@@ -57,4 +58,13 @@ impl ClusterNode {
     pub fn process(&self) -> Option<Pid> {
         self.daemon().process()
     }
+}
+
+/// Stops these nodes gracefully, all at once.
+pub async fn stop(nodes: &[ClusterNode]) -> Result<Vec<Stopped>, LaunchError> {
+    let with_terms = |node: &ClusterNode| {
+        let timeout = node.config().map_or(DRAIN_TIMEOUT, |config| config.node.drain_timeout);
+        (node.daemon(), StopSignal::Term, timeout)
+    };
+    stop_all(&nodes.iter().map(with_terms).collect::<Vec<_>>()).await
 }

@@ -40,7 +40,7 @@ pub(crate) fn descends_from(pid: u32, ancestor: u32) -> bool {
     std::iter::successors(Some(pid), parent).any(|pid| pid == ancestor)
 }
 
-fn state_and_parent(pid: u32) -> Option<(char, u32)> {
+pub(crate) fn state_and_parent(pid: u32) -> Option<(char, u32)> {
     let status = if cfg!(target_os = "linux") { status_in_proc(pid) } else { status_by_ps(pid) }?;
     let mut words = status.split_whitespace();
     Some((words.next()?.chars().next()?, words.next()?.parse().ok()?))

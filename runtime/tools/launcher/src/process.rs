@@ -9,13 +9,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 use tidings_client::Connection;
 use tidings_config::key::variable;
 use tokio::time::{Instant, sleep};
 
+use crate::node_lock::has_ended;
+use crate::process_tree;
+
 /// How often a process is checked while a caller waits for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long the system may take to end a killed process.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command line of a node or an instance, from which it can be started any number of times.
 #[derive(Clone, Debug, Default)]
@@ -111,7 +116,12 @@ impl NodeProcess {
 
     /// Runs a command to its end. The error completes a sentence that begins with the command.
     pub async fn run(command: Command, timeout: Duration) -> Result<(), String> {
-        match async { Self::start_group(command)?.wait(timeout).await }.await {
+        Self::succeeds(Self::start_group(command), timeout).await
+    }
+
+    /// As [`Self::run`], for a process that the caller has started.
+    pub async fn succeeds(started: io::Result<Self>, timeout: Duration) -> Result<(), String> {
+        match async { started?.wait(timeout).await }.await {
             Ok(Some(status)) if status.success() => Ok(()),
             Ok(Some(status)) => Err(format!("ended with {status}")),
             Ok(None) => Err(format!("did not end within {timeout:?}")),
@@ -149,6 +159,18 @@ impl NodeProcess {
         Ok(())
     }
 
+    /// As [`Self::kill`], also for the descendants that have left its process group.
+    pub async fn kill_tree(&mut self) -> io::Result<()> {
+        if self.ended()?.is_none() {
+            let tree = process_tree::kill(Pid::from_child(&self.child));
+            let deadline = Instant::now() + KILL_TIMEOUT;
+            while !tree.iter().copied().all(has_ended) && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        self.kill()
+    }
+
     /// SIGSTOP.
     pub fn suspend(&self) -> io::Result<()> {
         self.signal_group(Signal::STOP);
@@ -177,6 +199,19 @@ impl NodeProcess {
         self.wait(timeout).await
     }
 
+    /// Sends SIGTERM to its whole group, and waits until the group is empty, for at most `timeout`.
+    pub async fn stop_group(&mut self, timeout: Duration) {
+        self.signal_group(Signal::TERM);
+        let (group, deadline) = (Pid::from_child(&self.child), Instant::now() + timeout);
+        // The leader stays in its group until its status has been read.
+        while self.ended().is_ok()
+            && test_kill_process_group(group).is_ok()
+            && Instant::now() < deadline
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// The exit status, if it has exited.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
@@ -201,7 +236,8 @@ impl NodeProcess {
         }
     }
 
-    fn signal(&self, signal: Signal) -> io::Result<()> {
+    /// Sends a signal to the process alone.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 }

@@ -4,18 +4,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tidings_config::config::Config;
 use tidings_config::key::variable;
+use tidings_config::load::load_tables;
 use tidings_types::credential::{Permissions, TopicPattern};
 use tidings_types::id::NodeId;
 use tidings_types::limits::CREDENTIAL_INSTANCES_MAX;
 use tidings_types::name::{CredentialName, GroupName};
 
+use crate::daemon::StopSignal;
 use crate::error::LaunchError;
+use crate::hook::Hook;
 use crate::process::NodeCommand;
 use crate::ready_check::ReadyCheck;
 
@@ -37,6 +42,10 @@ const RESERVED_KEYS: [&str; 9] = [
 const TOKEN_KEYS: [&str; 2] = ["http.token", "client.token"];
 /// Stands for the port of an instance in `command`, `env` and `ready`.
 const PORT_PLACEHOLDER: &str = "{port}";
+/// Stands for the data directory of a dependency in `command` and `env`.
+const DATA_PLACEHOLDER: &str = "{data_dir}";
+/// The tables of the file that are settings of the nodes.
+const NODE_TABLES: [&str; 2] = ["outbox", "webhook"];
 
 /// A valid project file.
 #[derive(Clone, Debug)]
@@ -47,6 +56,20 @@ pub struct Project {
     pub nodes: Option<u16>,
     /// Ordered by name.
     pub services: Vec<ProjectService>,
+    /// The programs that start first and stop last, such as a database. They are ordered by name.
+    pub dependencies: Vec<ProjectService>,
+    /// Runs before any program starts.
+    pub build: Option<Hook>,
+    /// Runs when the dependencies are ready, before the nodes and the services start.
+    pub setup: Option<Hook>,
+    /// The variables of all programs and commands.
+    pub env: BTreeMap<String, String>,
+    /// Its outboxes and webhooks. All other settings have their defaults.
+    pub node_settings: Config,
+    /// The same settings as environment variables.
+    pub node_variables: BTreeMap<String, String>,
+    /// The content of the file, with its placeholders.
+    text: String,
 }
 
 /// One program of a project.
@@ -68,11 +91,12 @@ pub struct ProjectService {
     pub first_port: Option<u16>,
     /// Whether each instance has a data directory that outlives its process.
     pub has_data_dir: bool,
-    /// Whether each instance listens on a port. Only a client of the HTTP API can do without.
+    /// Whether each instance listens on a port. An instance in Rust always does.
     pub has_port: bool,
     pub probe: Option<Probe>,
     /// Whether a restart tries the new version in an additional instance before it stops any other.
     pub has_surge: bool,
+    pub stop_signal: StopSignal,
 }
 
 /// The value of `ready`.
@@ -97,6 +121,9 @@ pub enum Protocol {
     Instance,
     /// It is a client of the HTTP API.
     Http,
+    /// It is a dependency, which knows nothing of the nodes.
+    #[serde(skip)]
+    None,
 }
 
 /// The settings of one instance that the project file does not decide.
@@ -119,9 +146,31 @@ struct ProjectFile {
     nodes: Option<u16>,
     #[serde(default)]
     services: BTreeMap<CredentialName, ServiceTable>,
+    #[serde(default)]
+    dependencies: BTreeMap<CredentialName, DependencyTable>,
+    build: Option<String>,
+    setup: Option<String>,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    #[serde(default, rename = "outbox")]
+    _outbox: IgnoredAny,
+    #[serde(default, rename = "webhook")]
+    _webhook: IgnoredAny,
 }
 
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DependencyTable {
+    command: Vec<String>,
+    #[serde(default)]
+    env: BTreeMap<String, String>,
+    port: Option<NonZeroU16>,
+    ready: Option<Probe>,
+    #[serde(default)]
+    stop_signal: StopSignal,
+}
+
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ServiceTable {
     command: Vec<String>,
@@ -140,6 +189,41 @@ struct ServiceTable {
     data_dir: bool,
     ready: Option<Probe>,
     surge: Option<bool>,
+    #[serde(skip)]
+    stop_signal: StopSignal,
+}
+
+impl From<DependencyTable> for ServiceTable {
+    fn from(DependencyTable { command, env, port, ready, stop_signal }: DependencyTable) -> Self {
+        let (protocol, port) = (Protocol::None, port.map(NonZeroU16::get));
+        Self { command, protocol, env, port, ready, stop_signal, ..Self::default() }
+    }
+}
+
+impl ProjectFile {
+    /// Returns the file and its text, with each `{NAME.port}` replaced. `ports` replace the ports of the dependencies.
+    fn parse(text: &str, ports: &[u16]) -> Result<(Self, String), String> {
+        let parse = |text: &str| -> Result<Self, String> {
+            let mut file: Self =
+                toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+            for (dependency, port) in file.dependencies.values_mut().zip(ports) {
+                dependency.port = dependency.port.and(NonZeroU16::new(*port));
+            }
+            Ok(file)
+        };
+        let mut filled = text.to_owned();
+        for (name, dependency) in parse(text)?.dependencies {
+            if let Some(port) = dependency.port {
+                filled = filled.replace(&format!("{{{name}.port}}"), &port.to_string());
+            }
+        }
+        let lines = filled.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let mut left = lines.filter_map(|line| line.split_once(".port}")?.0.rsplit_once('{'));
+        if let Some((_, name)) = left.find(|(before, _)| !before.ends_with('$')) {
+            return Err(format!("{{{name}.port}} needs [dependencies.{name}] with a `port`"));
+        }
+        Ok((parse(&filled)?, filled))
+    }
 }
 
 impl Project {
@@ -154,47 +238,92 @@ impl Project {
         };
         read()
             .map_err(|error: std::io::Error| error.to_string())
-            .and_then(|(text, file)| Self::parse(&text, file))
+            .and_then(|(text, file)| Self::parse(&text, file, &[]))
             .map_err(|reason| LaunchError::Project { file: path.to_owned(), reason })
     }
 
-    /// The service with this name.
+    /// The same project with other ports, one for each dependency.
+    ///
+    /// # Errors
+    /// [`LaunchError::Project`] if a service has one of these ports.
+    pub fn with_ports(&self, ports: &[u16]) -> Result<Self, LaunchError> {
+        Self::parse(&self.text, self.file.clone(), ports)
+            .map_err(|reason| LaunchError::Project { file: self.file.clone(), reason })
+    }
+
+    /// The dependencies, and then the services.
+    pub fn programs(&self) -> impl Iterator<Item = &ProjectService> {
+        self.dependencies.iter().chain(&self.services)
+    }
+
+    /// The service or the dependency with this name.
     ///
     /// # Errors
     /// [`LaunchError::NoService`], which lists the services that exist.
     pub fn service(&self, name: &str) -> Result<&ProjectService, LaunchError> {
-        self.services.iter().find(|service| service.name.as_str() == name).ok_or_else(|| {
+        self.programs().find(|service| service.name.as_str() == name).ok_or_else(|| {
             let known: Vec<_> = self.services.iter().map(|it| it.name.as_str()).collect();
             let (file, name) = (self.file.clone(), name.to_owned());
             LaunchError::NoService { file, name, known: known.join(", ") }
         })
     }
 
-    fn parse(text: &str, file: PathBuf) -> Result<Self, String> {
-        let ProjectFile { nodes, services } =
-            toml::from_str(text).map_err(|error| error.to_string().trim_end().to_owned())?;
+    fn parse(text: &str, file: PathBuf, ports: &[u16]) -> Result<Self, String> {
+        let (tables, filled) = ProjectFile::parse(text, ports)?;
+        let ProjectFile { nodes, services, dependencies, build, setup, env, .. } = tables;
+        if let Some(name) = dependencies.keys().find(|name| services.contains_key(*name)) {
+            return Err(format!("{name} is the name of a service and of a dependency"));
+        }
         if let Some(n_nodes) = nodes.filter(|n_nodes| !matches!(n_nodes, 1 | 3 | 5 | 7 | 9)) {
             return Err(format!("`nodes` is {n_nodes}, and must be 1, 3, 5, 7 or 9"));
         }
         let dir = file.parent().expect("an absolute path of a file has a parent");
-        let services = services.into_iter().map(|(name, table)| {
-            let place = format!("[services.{name}]");
+        let program = |kind: &str, name, mut table: ServiceTable| {
+            let place = format!("[{kind}.{name}]");
+            table.env = env.clone().into_iter().chain(table.env).collect();
             ProjectService::new(name, table, dir).map_err(|reason| format!("{place}: {reason}"))
-        });
-        let services = services.collect::<Result<Vec<_>, _>>()?;
+        };
+        let services = services.into_iter().map(|(name, table)| program("services", name, table));
+        let dependencies = dependencies
+            .into_iter()
+            .map(|(name, table)| program("dependencies", name, table.into()));
+        let hook = |key, line| Hook { key, line, work_dir: dir.to_owned(), env: env.clone() };
+        let (node_settings, node_variables) =
+            load_tables(&filled, &file, &NODE_TABLES).map_err(|error| error.to_string())?;
+        let project = Self {
+            services: services.collect::<Result<_, _>>()?,
+            dependencies: dependencies.collect::<Result<_, _>>()?,
+            build: build.map(|line| hook("build", line)),
+            setup: setup.map(|line| hook("setup", line)),
+            text: text.to_owned(),
+            file,
+            nodes,
+            env,
+            node_settings,
+            node_variables,
+        };
+        project.check_ports()?;
+        Ok(project)
+    }
+
+    fn check_ports(&self) -> Result<(), String> {
         let mut users = BTreeMap::new();
-        for service in &services {
+        for service in self.programs() {
             for port in (1..=service.n_instances).filter_map(|number| service.port_of(number)) {
                 if let Some(other) = users.insert(port, &service.name) {
                     return Err(format!("{other} and {} both need the port {port}", service.name));
                 }
             }
         }
-        Ok(Self { file, nodes, services })
+        Ok(())
     }
 }
 
 impl ProjectService {
+    pub fn is_dependency(&self) -> bool {
+        self.protocol == Protocol::None
+    }
+
     /// The HTTP port that the file gives to the instance with this number, which counts from 1.
     pub fn port_of(&self, number: u16) -> Option<u16> {
         self.first_port?.checked_add(number.checked_sub(1)?)
@@ -202,6 +331,9 @@ impl ProjectService {
 
     /// Checks that the service can have this many instances. The error is a sentence for the user.
     pub fn check_count(&self, n_instances: u16) -> Result<(), String> {
+        if self.is_dependency() && 1 < n_instances {
+            return Err(format!("{} is a dependency, which has only one instance", self.name));
+        }
         if CREDENTIAL_INSTANCES_MAX < usize::from(n_instances) {
             let limit = CREDENTIAL_INSTANCES_MAX;
             return Err(format!("{n_instances} instances exceed the limit of {limit}"));
@@ -231,13 +363,21 @@ impl ProjectService {
 
     /// The command line of one instance. A client of the HTTP API also needs [`Self::with_secret`].
     pub fn command(&self, place: Placement<'_>) -> NodeCommand {
-        let arguments = self.arguments.iter().map(|word| fill(word, place.port));
+        let with_data = |text: String| match self.is_dependency() {
+            true => text.replace(DATA_PLACEHOLDER, &place.data_dir.to_string_lossy()),
+            false => text,
+        };
+        let arguments = self.arguments.iter().map(|word| with_data(fill(word, place.port)));
         let mut command = NodeCommand::new(&self.program, arguments, place.log);
         command.work_dir = Some(self.work_dir.clone());
         // The caller's file of settings is meant for nodes.
         command.hidden_variables = vec!["TIDINGS_CONFIG".to_owned()];
         command.hidden_variables.extend(RESERVED_KEYS.into_iter().chain(TOKEN_KEYS).map(variable));
-        command.variables.extend(self.variables(place.port));
+        let variables = self.variables(place.port).into_iter();
+        command.variables.extend(variables.map(|(name, value)| (name, with_data(value))));
+        if self.is_dependency() {
+            return command;
+        }
         if self.protocol == Protocol::Http {
             return command.setting("client.server", place.connect.join(","));
         }
@@ -260,7 +400,7 @@ impl ProjectService {
         command: NodeCommand,
         file: &Path,
     ) -> Result<NodeCommand, LaunchError> {
-        if self.protocol == Protocol::Instance {
+        if self.protocol != Protocol::Http {
             return Ok(command);
         }
         let secret = fs::read_to_string(file).map_err(|error| LaunchError::file(file, error))?;
@@ -272,7 +412,7 @@ impl ProjectService {
         let reads_topics = self.permissions.consume.values().any(|topics| !topics.is_empty());
         let membership = match (self.protocol, &self.probe) {
             (Protocol::Instance, _) => port.map(|port| ReadyCheck::Readyz { port }),
-            (Protocol::Http, Some(Probe::Command(_))) => None,
+            (Protocol::Http, Some(Probe::Command(_))) | (Protocol::None, _) => None,
             (Protocol::Http, _) => {
                 reads_topics.then(|| ReadyCheck::Joined { credential: self.name.to_string() })
             }
@@ -286,7 +426,7 @@ impl ProjectService {
             Some(Probe::Path(path)) => {
                 port.map(|port| ReadyCheck::Get { port, path: path.clone() })
             }
-            None if self.protocol == Protocol::Http => {
+            None if self.protocol != Protocol::Instance => {
                 port.map(|port| ReadyCheck::Listens { port })
             }
             None => None,
@@ -296,9 +436,9 @@ impl ProjectService {
     }
 
     fn variables(&self, port: Option<u16>) -> BTreeMap<String, String> {
-        let of_client = port.filter(|_| self.protocol == Protocol::Http);
+        let in_variable = port.filter(|_| self.protocol != Protocol::Instance);
         let own = self.env.iter().map(|(name, value)| (name.clone(), fill(value, port)));
-        own.chain(of_client.map(|port| ("PORT".to_owned(), port.to_string()))).collect()
+        own.chain(in_variable.map(|port| ("PORT".to_owned(), port.to_string()))).collect()
     }
 
     fn new(name: CredentialName, table: ServiceTable, dir: &Path) -> Result<Self, String> {
@@ -314,6 +454,7 @@ impl ProjectService {
             data_dir,
             ready,
             surge,
+            stop_signal,
         } = table;
         if name.as_str().contains('.') || name.as_str().parse::<NodeId>().is_ok() {
             return Err("the name of a service must not have a dot, or look like n1".to_owned());
@@ -346,6 +487,7 @@ impl ProjectService {
             has_data_dir: data_dir,
             has_port,
             probe: ready,
+            stop_signal,
             has_surge: surge.unwrap_or(protocol == Protocol::Http),
         };
         service.check_count(service.n_instances)?;
@@ -379,7 +521,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Project, String> {
-        Project::parse(text, "/shop/tidings.project.toml".into())
+        Project::parse(text, "/shop/tidings.project.toml".into(), &[])
     }
 
     #[test]
@@ -395,6 +537,22 @@ mod tests {
         assert!(project.service("bill").unwrap_err().to_string().contains("billing, mail"));
     }
 
+    /// `tidings verify` must never reach the database of `tidings up`.
+    #[test]
+    fn another_port_of_a_dependency_reaches_all_its_users() {
+        let text = "setup = 'migrate {db.port}'\nenv = { DB = ':{db.port}', LEVEL = 'info' }\n\
+                    [dependencies.db]\ncommand = ['db']\nport = 5433\n\
+                    [services.a]\ncommand = ['a']\nenv = { LEVEL = 'debug' }\n\
+                    [outbox.a]\nurl = 'postgres://host:{db.port}/a'\n[outbox.b]\nurl_file = 'keys/b'";
+        let project = parse(text).unwrap();
+        assert_eq!(project.env["DB"], ":5433");
+        let moved = project.with_ports(&[99]).unwrap();
+        assert_eq!(moved.dependencies[0].first_port, Some(99));
+        assert!(moved.services[0].env.values().eq([":99", "debug"]));
+        assert!(moved.node_variables.values().eq(["postgres://host:99/a", "/shop/keys/b"]));
+        assert_eq!(moved.setup.unwrap().line, "migrate 99");
+    }
+
     #[test]
     fn each_mistake_is_named() {
         let service = |rest: &str| format!("[services.a]\ncommand = ['a']\n{rest}");
@@ -405,6 +563,9 @@ mod tests {
             ("[services.n1]\ncommand = ['a']".to_owned(), "look like n1"),
             ("[services.'a.b']\ncommand = ['a']".to_owned(), "must not have a dot"),
             (service("replicas = 2"), "line 3"),
+            (service("[dependencies.a]\ncommand = ['a']"), "of a service and of a dependency"),
+            (service("env = { A = '{db.port}' }"), "needs [dependencies.db] with a `port`"),
+            (service("[outbox.a]\nulr = ''"), "toml:4: outbox.a.ulr is not a setting"),
             (service("publish = ['Orders']"), "line 3"),
             (service("protocol = 'http'\ndata_dir = true"), "does not apply"),
             (service("protocol = 'http'\nready = '/healthz'"), "needs `port`"),

@@ -1,6 +1,7 @@
 //! `tidings up`: starts a cluster and a project on this machine, or only the parts that do not run.
 
 use std::path::{Path, PathBuf};
+use std::slice;
 
 use tidings_command::context::{Context, parse_n_nodes};
 use tidings_command::error::CliError;
@@ -8,9 +9,10 @@ use tidings_command::output::{Output, count_noun};
 use tidings_config::config::HTTP_PORT_DEFAULT;
 use tidings_launcher::cluster::Cluster;
 use tidings_launcher::deployment::{Deployment, Step};
+use tidings_launcher::hook::Hook;
 use tidings_launcher::lone_node::LoneNode;
 use tidings_launcher::name::ProcessName;
-use tidings_launcher::node::ClusterNode;
+use tidings_launcher::node::{self, ClusterNode};
 use tidings_launcher::ports;
 use tidings_launcher::project::{DEFAULT_FILE, Project};
 use tidings_launcher::readiness::{reports, wait_until_ready, wait_until_voting};
@@ -30,8 +32,9 @@ start, and then from node.toml in the directory of each node.
 
 If `tidings serve` has left data here, the first node continues with it, and the others join it.
 
-If there is a project file, `up` also gives each of its services a credential and starts the \
-instances. Run it again after a change: it starts and stops only as much as is needed.";
+If there is a project file, `up` first runs its build, starts its dependencies and runs its setup. After the \
+nodes, it gives each service a credential and starts the instances. \
+Run it again after a change: it starts and stops only as much as is needed.";
 
 #[derive(Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT)]
@@ -55,14 +58,45 @@ pub(crate) struct Args {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let output = &context.output;
     let project = find_project(&args)?;
+    if let Some(project) = &project {
+        run_hook(output, project.build.as_ref()).await?;
+        for program in project.programs().filter(|program| 0 < program.n_instances) {
+            program.check_program()?;
+        }
+    }
     let mut cluster = open_or_create(output, &args, project.as_ref().and_then(|it| it.nodes))?;
+    let on_step = &|step: Step<'_>| tell_step(output, step);
+    if let Some(project) = &project {
+        cluster.set_project(project)?;
+        Deployment { cluster: &cluster, project, on_step }.apply_dependencies().await?;
+        run_hook(output, project.setup.as_ref()).await?;
+    }
     start_nodes(context, &mut cluster, args).await?;
     if let Some(project) = &project {
-        cluster.set_project_file(&project.file)?;
-        let on_step = &|step: Step<'_>| tell_step(output, step);
+        restart_outdated_nodes(output, &cluster).await?;
         Deployment { cluster: &cluster, project, on_step }.apply().await?;
     }
     summarize(context, &cluster).await
+}
+
+async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> {
+    let Some(hook) = hook else { return Ok(()) };
+    output.hint(&format!("{}: {}", hook.key, hook.line));
+    Ok(hook.run().await?)
+}
+
+/// One node restarts after the other, so that a majority keeps working.
+async fn restart_outdated_nodes(output: &Output, cluster: &Cluster) -> Result<(), CliError> {
+    for node in cluster.nodes().into_iter().filter(|node| cluster.is_outdated(node)) {
+        output.hint(&format!(
+            "restarting {}, because its outboxes or webhooks have changed",
+            node.id
+        ));
+        let settings = node.config()?;
+        node::stop(slice::from_ref(&node)).await?;
+        wait_until_ready(cluster, &mut [cluster.start(node, &settings)?]).await?;
+    }
+    Ok(())
 }
 
 async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Result<(), CliError> {
@@ -105,11 +139,7 @@ fn find_project(args: &Args) -> Result<Option<Project>, CliError> {
     let last = cluster.as_ref().and_then(Cluster::project_file);
     let found = last.into_iter().chain([Path::new(DEFAULT_FILE)]).find(|file| file.exists());
     let Some(file) = args.project.as_deref().or(found) else { return Ok(None) };
-    let project = Project::load(file)?;
-    for service in project.services.iter().filter(|service| 0 < service.n_instances) {
-        service.check_program()?;
-    }
-    Ok(Some(project))
+    Ok(Some(Project::load(file)?))
 }
 
 async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
@@ -125,7 +155,7 @@ async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError>
         output.hint(&format!("{title}: {}", commands.join("     ")));
     };
     tell("nodes", &["tidings ps", "tidings logs n1", "tidings kill n1", "tidings down"]);
-    if let Some(instance) = cluster.instances()?.first() {
+    if let Some(instance) = cluster.instances()?.iter().find(|it| !it.is_dependency()) {
         let name = &instance.name.service;
         let commands =
             [format!("logs {name}"), format!("scale {name}=3"), format!("restart {name}")];

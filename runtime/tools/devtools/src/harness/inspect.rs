@@ -219,7 +219,10 @@ impl Inspector {
         });
     }
 
-    async fn call<T: DeserializeOwned>(&mut self, request: Request<T>) -> Result<T, NoAnswer> {
+    pub(super) async fn call<T: DeserializeOwned>(
+        &mut self,
+        request: Request<T>,
+    ) -> Result<T, NoAnswer> {
         let port = self.journal.address(self.node).port;
         self.client.switch_to(port.ok_or("the node takes no work")?);
         Ok(self.client.call(request).await?)

@@ -2,9 +2,10 @@
 
 mod canaries;
 mod changes;
-mod dependency;
+mod dependencies;
 mod instances;
 mod partitions;
+mod test_database;
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
 use tidings_client::{Connection, NodeClient};
 use tidings_config::config::Config;
+use tidings_launcher::hook::Hook;
 use tidings_launcher::process::{NodeCommand, NodeProcess};
 use tidings_launcher::ready_check::{
     GROUPS_CHECK, ReadyCheck, Started, first_failure, poll_interval,
@@ -31,6 +33,7 @@ use crate::harness::publish::Acks;
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::{Fault, ScheduledFault, Victim};
 
+pub use dependencies::Dependency;
 pub use instances::ServiceSetup;
 
 /// How long a node may take to become ready.
@@ -55,6 +58,9 @@ pub struct System {
     /// How many nodes start together. The other nodes join later.
     pub n_first: u16,
     pub services: Vec<ServiceSetup>,
+    pub dependencies: Vec<Dependency>,
+    /// Runs once the dependencies are ready.
+    pub setup: Option<Hook>,
     /// Empty unless the run disturbs links.
     pub proxies: Proxies,
 }
@@ -106,6 +112,8 @@ pub(super) struct Nemesis {
     /// How many nodes were ever started.
     n_started: u32,
     services: Vec<ServiceSetup>,
+    dependencies: Vec<Dependency>,
+    setup: Option<Hook>,
     network: Network,
     /// A killed node also loses its data: a broker has the events.
     loses_data: bool,
@@ -124,7 +132,7 @@ struct Node {
 impl Nemesis {
     /// Listens to the handlers of all processes and starts the proxies, but no process yet.
     pub(super) fn new(
-        System { processes, n_nodes, n_first, services, proxies }: System,
+        System { processes, n_nodes, n_first, services, dependencies, setup, proxies }: System,
         journal: Journal,
         recorder: Recorder,
         loses_data: bool,
@@ -140,7 +148,18 @@ impl Nemesis {
             });
         }
         let network = Network::start(proxies)?;
-        Ok(Self { journal, recorder, nodes, n_nodes, n_started, services, network, loses_data })
+        Ok(Self {
+            journal,
+            recorder,
+            nodes,
+            n_nodes,
+            n_started,
+            services,
+            dependencies,
+            setup,
+            network,
+            loses_data,
+        })
     }
 
     /// The members of the cluster.
@@ -247,6 +266,7 @@ impl Nemesis {
             Fault::Scale { choice } => return self.scale(choice).await,
             Fault::Break { choice, lasts } => return self.break_process(choice, lasts).await,
             Fault::Outage { lasts } => return self.outage(lasts).await,
+            Fault::KillDependency { turn, down } => return self.kill_dependency(turn, down).await,
             Fault::Deploy => return self.deploy_next().await,
             Fault::StartCanaries => return self.start_canaries().await,
             Fault::WithdrawCanaries => return self.withdraw_canaries().await,
@@ -357,10 +377,10 @@ impl Nemesis {
                 return Err(NodeFailure::Ended { name: setup.name.clone(), status });
             }
         }
-        Ok(())
+        self.dependencies.iter_mut().try_for_each(Dependency::check_running)
     }
 
-    /// Shuts all instances down, and then all nodes.
+    /// Shuts all instances down, then all nodes, and then the dependencies.
     pub(super) async fn terminate(&mut self) -> Result<(), NodeFailure> {
         for processes in [self.instances(), self.members()] {
             for &node in &processes {
@@ -371,7 +391,7 @@ impl Nemesis {
                 self.journal.end(node);
             }
         }
-        Ok(())
+        self.stop_dependencies().await
     }
 
     /// Waits until a process that got SIGTERM has exited without an error.

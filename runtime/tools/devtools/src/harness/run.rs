@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use tidings::api::routes::CreateTopic;
 use tidings::api::{GroupInfo, NewTopic};
 use tidings_checker::history::{HistoryEvent, RunInfo};
-use tidings_checker::program::{Allowance, FinalCheck, ProgramSummary};
+use tidings_checker::program::{Allowance, FinalCheck, ProgramFailure, ProgramSummary};
 use tidings_client::Connection;
 use tidings_types::filter::ANY_TYPE;
 use tokio::sync::watch;
@@ -20,15 +20,16 @@ use tokio::time::{Instant, interval, sleep};
 use crate::harness::NoAnswer;
 use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
-use crate::harness::final_check::CheckCommand;
 use crate::harness::inspect::Inspector;
 use crate::harness::journal::Journal;
 use crate::harness::load::Load;
 use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, ServiceSetup, System};
+use crate::harness::outboxes::{self, Outboxes};
 use crate::harness::publish::{self, Acks};
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::ScheduledFault;
 use crate::harness::services::DEPENDENT_GROUP;
+use crate::harness::user_command::UserCommand;
 use crate::harness::workload::Workload;
 
 /// Shortest time that the drain waits for progress; longer runs get their own duration.
@@ -60,7 +61,10 @@ pub struct RunPlan {
     /// The flags that ask for faults, and have got none.
     pub flags_without_effect: Vec<String>,
     pub history: PathBuf,
-    pub check: Option<CheckCommand>,
+    /// Runs beside the workload.
+    pub load: Option<UserCommand>,
+    pub check: Option<UserCommand>,
+    pub outboxes: Outboxes,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
     pub dead_letters: Option<NodeSetup>,
 }
@@ -141,7 +145,7 @@ async fn all(
     doubts: &mut InconclusiveReasons,
 ) {
     let info = expected(&plan);
-    let RunPlan { workload, planned, system, dead_letters, allowed, check, .. } = plan;
+    let RunPlan { workload, planned, system, dead_letters, allowed, check, outboxes, .. } = plan;
     let workload = Arc::new(workload);
     let logs: Vec<_> = system.processes.iter().map(|node| node.command.log.clone()).collect();
     let nodes = 1..=u32::from(system.n_nodes);
@@ -157,15 +161,14 @@ async fn all(
             Ok(nemesis) => nemesis,
             Err(error) => return doubts.push(NodeFailure::from(error).to_string()),
         };
-    let summary =
-        |check| Some(ProgramSummary { allowed: allowed.clone()?, check, ..journal.summary() });
+    let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
     let mut first = inspectors().next().expect("there is a node");
     let groups = match begin(&mut nemesis, &mut first).await {
         Ok(groups) => groups,
         // The first start fails for reasons such as a full disk or a bad directory.
         Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
     };
-    if let Some(summary) = summary(None).filter(|summary| !summary.mistakes_in_file().is_empty()) {
+    if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
         let info = RunInfo { acknowledged_min: 0, faults_min: 0, ..info };
         recorder.record_first(HistoryEvent::Run(info));
         return recorder.record(HistoryEvent::Program(summary));
@@ -178,23 +181,25 @@ async fn all(
     }
     let (names, has_batches) = (journal.names(), dead_letters.is_none());
     let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
-    let failure = under_load(load, &workload, &planned, &mut nemesis, screen).await.err();
-    if let Some(error) = &failure {
-        recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
-        recorder.record(HistoryEvent::Healed);
+    let own_load = plan.load.map(|it| it.start_load(nemesis.address_variables()));
+    let survived = under_load(load, &workload, &planned, &mut nemesis, screen).await;
+    let mut source_failures = Vec::new();
+    if let Some(own_load) = own_load {
+        source_failures.extend(own_load.stop().await);
     }
-    // The logs of the nodes can only be read while the nodes run.
-    let is_back = failure.is_none() || nemesis.restore_services().await.is_ok();
+    let is_back = recover(survived, &mut nemesis).await;
     watches.shutdown().await;
     if is_back {
         let members = nemesis.members();
-        let inspectors = inspectors().filter(|inspector| members.contains(&inspector.node));
+        let mut inspectors: Vec<_> = inspectors().filter(|it| members.contains(&it.node)).collect();
         let timeout = workload.wall.max(DRAIN_WAIT_MIN);
+        source_failures.extend(drain_outboxes(&outboxes, &mut inspectors, timeout, doubts).await);
         match dead_letters {
             Some(setup) => read_broker(setup, &nemesis, timeout, screen, doubts).await,
-            None => read_everything(inspectors.collect(), &journal, timeout, screen, doubts).await,
+            None => read_everything(inspectors, &journal, timeout, screen, doubts).await,
         }
-        let summary = summary(final_check(check, &nemesis, screen).await);
+        let check = final_check(check, &nemesis, screen).await;
+        let summary = summary().map(|it| ProgramSummary { check, source_failures, ..it });
         summary.into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
         if let Err(error) = nemesis.terminate().await {
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
@@ -208,12 +213,35 @@ async fn all(
     }
 }
 
-/// Starts the nodes, creates the topics, starts the instances, and returns the groups that read the
+/// Records the failure of a process, if there was one, and starts it again. Returns whether all processes run, because
+/// the logs of the nodes can only be read then.
+async fn recover(survived: Result<(), NodeFailure>, nemesis: &mut Nemesis) -> bool {
+    let Err(error) = survived else { return true };
+    nemesis.recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+    nemesis.recorder.record(HistoryEvent::Healed);
+    nemesis.restore_services().await.is_ok()
+}
+
+async fn drain_outboxes(
+    outboxes: &Outboxes,
+    inspectors: &mut [Inspector],
+    timeout: Duration,
+    doubts: &mut InconclusiveReasons,
+) -> Vec<ProgramFailure> {
+    let first = inspectors.first_mut().expect("there is a node");
+    outboxes::drain(outboxes, first, timeout).await.unwrap_or_else(|error| {
+        doubts.push(format!("the outboxes cannot be asked: {error}"));
+        Vec::new()
+    })
+}
+
+/// Starts the dependencies and the nodes, creates the topics, starts the instances, and returns the groups that read the
 /// topics, each with its topics. Only then is the first line of the history known.
 pub(super) async fn begin(
     nemesis: &mut Nemesis,
     inspector: &mut Inspector,
 ) -> Result<Vec<(u32, Vec<u32>)>, NoAnswer> {
+    nemesis.set_up().await?;
     nemesis.start_all().await?;
     let names = nemesis.journal.names();
     let mut client = Connection::local(nemesis.journal.address(1).port.unwrap_or_default());
@@ -263,13 +291,13 @@ async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<()
 }
 
 pub(super) async fn final_check(
-    check: Option<CheckCommand>,
+    check: Option<UserCommand>,
     nemesis: &Nemesis,
     screen: Screen<'_>,
 ) -> Option<FinalCheck> {
     let check = check?;
     (screen.say)(&format!("running the final check: {}", check.line));
-    Some(check.run(nemesis.address_variables()).await)
+    Some(check.check(nemesis.address_variables()).await)
 }
 
 /// Injects the faults until the end of a load that has just started.

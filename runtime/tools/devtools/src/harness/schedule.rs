@@ -37,6 +37,8 @@ pub enum Fault {
     KillAll,
     /// SIGKILL to all instances at once, and a restart after this time.
     KillAllInstances { down: Duration },
+    /// SIGKILL to each dependency of the project in turn, and a restart after this time.
+    KillDependency { turn: usize, down: Duration },
     /// SIGKILL immediately after the next acknowledgement, and a restart after this time.
     KillAfterAck { down: Duration },
     /// SIGKILL, restart, and another SIGKILL this long after the process started.
@@ -121,6 +123,7 @@ pub struct Faults {
     pub n_nodes: u16,
     pub kill_interval: Duration,
     pub kill_all_interval: Duration,
+    pub kill_dependency_interval: Duration,
     pub suspension_interval: Duration,
     /// How long each suspension lasts; varied if it is zero.
     pub suspension: Duration,
@@ -192,6 +195,13 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
     planned.extend(of_database(&mut rng, wall, faults.outage_interval, |_, lasts| Fault::Outage {
         lasts,
     }));
+    for (turn, at) in
+        moments(&mut rng, wall, faults.kill_dependency_interval).into_iter().enumerate()
+    {
+        let down = between(&mut rng, Duration::ZERO, faults.kill_dependency_interval / 4);
+        let fault = Fault::KillDependency { turn, down };
+        planned.push(ScheduledFault { at, fault, victim: Victim::Any(0) });
+    }
     planned.sort_by_key(|planned| planned.at);
     planned
 }
@@ -206,6 +216,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
         Fault::Suspend { .. } | Fault::KillSuspended { .. } => "--pause-every",
         Fault::Restart { down: Duration::ZERO } => "--restart-rolling",
         Fault::Restart { .. } => "--join-every",
+        Fault::KillDependency { .. } => "--kill-dependency-every",
         Fault::Join => "--grow-to",
         Fault::Replace => "--replace-every",
         Fault::Partition { .. } => "--partition-every",
@@ -218,6 +229,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
     let asked = [
         (faults.kill_interval, "--kill-every"),
         (faults.kill_all_interval, "--kill-all-every"),
+        (faults.kill_dependency_interval, "--kill-dependency-every"),
         (faults.suspension_interval, "--pause-every"),
         (faults.restart_interval, flag(Fault::Restart { down: faults.restart_down })),
         (faults.replace_interval, "--replace-every"),
@@ -340,6 +352,7 @@ mod tests {
         n_nodes: 1,
         kill_interval: Duration::ZERO,
         kill_all_interval: Duration::ZERO,
+        kill_dependency_interval: Duration::ZERO,
         suspension_interval: Duration::ZERO,
         suspension: Duration::ZERO,
         restart_interval: Duration::ZERO,

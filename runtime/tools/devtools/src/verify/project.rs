@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use tidings_command::error::CliError;
+use tidings_launcher::daemon::StopSignal;
 use tidings_launcher::project::{Project, ProjectService, Protocol};
 use tidings_types::credential::Permissions;
 use tidings_types::name::{CredentialName, GroupName};
@@ -50,6 +51,9 @@ pub(super) fn left_out(project: &Project) -> BTreeMap<String, String> {
 }
 
 fn why_left_out(service: &ProjectService) -> Option<&'static str> {
+    if service.is_dependency() {
+        return Some("it is a dependency");
+    }
     (service.n_instances == 0).then_some("the project file gives it no instance")
 }
 
@@ -119,6 +123,7 @@ pub(super) fn of_test_services(
         has_port: true,
         probe: None,
         has_surge: false,
+        stop_signal: StopSignal::Term,
     };
     deployment(service, is_scaled)
 }

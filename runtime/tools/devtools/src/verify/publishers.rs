@@ -1,6 +1,7 @@
 //! The file that describes the events that are published to the user's services.
 //!
 //! ```toml
+//! load = "python3 load.py"   # optional
 //! check = "python3 check.py" # optional
 //!
 //! [[publish]]
@@ -35,6 +36,8 @@ use crate::harness::workload::Stream;
 pub(super) struct PublishFile {
     /// A command line that runs in the directory of the file.
     pub(super) check: Option<String>,
+    /// A command line that runs there during the faults.
+    pub(super) load: Option<String>,
     pub(super) publish: Vec<Stream>,
     #[serde(default)]
     pub(super) group: BTreeMap<String, Allowance>,

@@ -226,7 +226,7 @@ impl VerifyReport {
 pub(super) fn passed_check(check: Option<&FinalCheck>) -> String {
     let passed = check.filter(|check| check.failure.is_none());
     passed
-        .map(|check| format!("passed    the final check `{}`\n", check.command))
+        .map(|check| format!("passed    the final check `{}`{}\n", check.command, check.output))
         .unwrap_or_default()
 }
 

@@ -1,17 +1,17 @@
 //! The processes of a run: its nodes, the instances of its services, and the proxies between them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use tidings_command::error::CliError;
 use tidings_config::nodes::show_nodes;
 use tidings_launcher::ports;
-use tidings_launcher::project::{Placement, ProjectService, Protocol};
+use tidings_launcher::project::{Placement, Project, ProjectService, Protocol};
 use tidings_launcher::temporary::TemporaryNode;
 
-use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
+use crate::harness::nemesis::{Dependency, NodeSetup, ServiceSetup, System};
 use crate::verify::setup::{Dir, file_failed};
 
 /// A service that a run starts as instances.
@@ -33,12 +33,17 @@ pub(super) struct Builder<'a> {
     /// Whether links go through proxies.
     pub(super) has_proxies: bool,
     pub(super) nodes: &'a [TemporaryNode],
+    /// Its dependencies have the ports of this run.
+    pub(super) project: Option<&'a Project>,
     pub(super) system: System,
 }
 
 impl Builder<'_> {
-    /// Connects the nodes, and adds the instances.
+    /// Connects the nodes, and adds the dependencies and the instances.
     pub(super) fn build(mut self, deployments: Vec<Deployment>) -> Result<System, CliError> {
+        if let Some(project) = self.project {
+            self.add_project(project)?;
+        }
         for (number, node) in (1..).zip(self.nodes) {
             let mut proxies = BTreeMap::new();
             // The larger id dials.
@@ -57,7 +62,7 @@ impl Builder<'_> {
         }
         let n_instances =
             deployments.iter().map(|it| it.n_instances_max + u16::from(it.canary.is_some())).sum();
-        let mut ports = self.free_ports(n_instances)?.into_iter();
+        let mut ports = free_ports(n_instances, self.nodes, self.project)?.into_iter();
         for Deployment { service, n_instances_max, new_version, canary } in deployments {
             let credential_file = self.dir.scratch().join(format!("{}.secret", service.name));
             let first = self.next_number();
@@ -80,6 +85,31 @@ impl Builder<'_> {
         Ok(self.system)
     }
 
+    fn add_project(&mut self, project: &Project) -> Result<(), CliError> {
+        for node in &mut self.system.processes {
+            node.command.variables.extend(project.node_variables.clone());
+        }
+        self.system.setup.clone_from(&project.setup);
+        for program in &project.dependencies {
+            program.check_program()?;
+            let (name, port) = (program.name.to_string(), program.first_port);
+            let data_dir = &std::path::absolute(self.dir.data().join(format!("{name}.1")))?;
+            fs::create_dir_all(data_dir).map_err(|error| file_failed(data_dir, &error))?;
+            let log = &self.log.with_extension(format!("{name}.1.log"));
+            File::create(log).map_err(|error| file_failed(log, &error))?;
+            let place =
+                Placement { connect: &[], credential_file: Path::new(""), port, data_dir, log };
+            self.system.dependencies.push(Dependency {
+                name,
+                command: program.command(place).attached(&std::env::current_exe()?),
+                checks: program.ready_checks(port),
+                stop_signal: program.stop_signal,
+                process: None,
+            });
+        }
+        Ok(())
+    }
+
     fn add_instance(
         &mut self,
         (service, new_version): (&ProjectService, Option<&ProjectService>),
@@ -92,6 +122,7 @@ impl Builder<'_> {
             let (scheme, target) = match service.protocol {
                 Protocol::Instance => ("", node.instances_address()),
                 Protocol::Http => ("http://", (Ipv4Addr::LOCALHOST, node.port).into()),
+                Protocol::None => continue,
             };
             connect.push(format!("{scheme}{}", self.route(process, node_number, target)?));
         }
@@ -139,16 +170,31 @@ impl Builder<'_> {
         Ok(if self.has_proxies { proxies.add(from, to, target)? } else { target }.to_string())
     }
 
-    /// The ports of the nodes are still free, and must not be chosen again.
-    fn free_ports(&self, n_ports: u16) -> Result<Vec<u16>, CliError> {
-        let mut ports = ports::choose(0, n_ports + self.nodes.len() as u16)?;
-        for node in self.nodes {
-            ports.retain(|port| !(node.port..=node.instances_address().port()).contains(port));
-        }
-        Ok(ports)
-    }
-
     fn next_number(&self) -> u32 {
         self.system.processes.len() as u32 + 1
     }
+}
+
+/// The project with free ports for its dependencies, so that a run never touches the database of `tidings up`.
+pub(super) fn with_own_ports(
+    project: &Project,
+    nodes: &[TemporaryNode],
+) -> Result<Project, CliError> {
+    Ok(project.with_ports(&free_ports(project.dependencies.len() as u16, nodes, Some(project))?)?)
+}
+
+/// At least so many ports. The ports of the nodes and of the project are still free, and must not be chosen again.
+fn free_ports(
+    n_ports: u16,
+    nodes: &[TemporaryNode],
+    project: Option<&Project>,
+) -> Result<Vec<u16>, CliError> {
+    let programs = project.into_iter().flat_map(Project::programs);
+    let taken: Vec<_> = programs
+        .filter_map(|it| Some(it.first_port?..=it.port_of(it.n_instances)?))
+        .chain(nodes.iter().map(|node| node.port..=node.instances_address().port()))
+        .collect();
+    let mut ports = ports::choose(0, n_ports + taken.len() as u16)?;
+    ports.retain(|port| !taken.iter().any(|range| range.contains(port)));
+    Ok(ports)
 }

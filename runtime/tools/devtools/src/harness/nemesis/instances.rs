@@ -88,6 +88,7 @@ impl Nemesis {
                 instance.should_run |= idx < service.n_instances || instance.setup.data.exists();
             }
         }
+        self.start_dependencies().await?;
         self.start_all().await
     }
 
