@@ -88,7 +88,8 @@ mod slow {
 
     /// For each order, the id of the request whose handler has emitted its cancellation.
     fn causes(cluster: &Cluster, n_orders: u64) -> BTreeMap<u64, Value> {
-        let cancelled = cluster.events("order-results");
+        let mut cancelled = cluster.events("order-results");
+        cancelled.retain(|event| event["type"] == "order.cancelled.v1");
         assert_eq!(cancelled.len() as u64, n_orders);
         let cause = |event: &Value| {
             let header =

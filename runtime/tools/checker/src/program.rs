@@ -51,6 +51,9 @@ pub struct GroupSummary {
     pub handlers: Vec<(String, String)>,
     /// Its program uses no library, and so writes no journal. Only its topics, lag and dead letters are known.
     pub is_unobserved: bool,
+    /// It is the group of a webhook, and so is unobserved too.
+    #[serde(default)]
+    pub is_webhook: bool,
     /// The service reads its topics again at each start. So its events are not in the history: they
     /// repeat on purpose.
     pub replays: bool,
@@ -150,6 +153,10 @@ impl ProgramSummary {
     pub fn not_checked(&self) -> Vec<String> {
         let mut parts = Vec::new();
         for (name, group) in &self.groups {
+            if group.is_webhook {
+                parts.push(format!("order and repeats of the requests of the webhook {name}"));
+                continue;
+            }
             if group.is_unobserved {
                 parts.push(format!(
                     "deliveries to {name}, whose program writes no journal of its handlers"

@@ -494,7 +494,7 @@ fn plan(
     let plan = RunPlan {
         load,
         check,
-        outboxes: project.map(|it| it.node_settings.outboxes.clone()).unwrap_or_default(),
+        node_settings: project.map(|it| it.node_settings.clone()).unwrap_or_default(),
         programs_left_out: project.map(project::left_out).unwrap_or_default(),
         flags_without_effect: schedule::flags_without_effect(faults, &planned),
         workload,

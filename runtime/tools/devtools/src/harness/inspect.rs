@@ -66,8 +66,10 @@ impl Inspector {
     pub(super) async fn groups(&mut self) -> Result<Vec<GroupInfo>, NoAnswer> {
         let incarnation = self.journal.address(self.node).incarnation;
         let mut groups = self.call(ListGroups::request()).await?;
-        // These groups copy events that a broker stores.
-        groups.retain(|group| !group.name.starts_with("bridge."));
+        // The other bridges copy events that a broker stores.
+        groups.retain(|group| {
+            !group.name.starts_with("bridge.") || self.journal.is_of_webhook(&group.name)
+        });
         // The group of a broadcast service ends with its instance, and the next instance starts again.
         for group in groups.extract_if(.., |group| self.is_of_one_instance(&group.name)) {
             self.journal.update_group(&group.name, |summary| {

@@ -176,6 +176,16 @@ impl Journal {
         self.lock(|inner| inner.client_services.insert(service));
     }
 
+    pub(super) fn add_webhook(&self, name: &str) {
+        self.update_group(&format!("bridge.{name}"), |summary| {
+            (summary.is_webhook, summary.is_unobserved) = (true, true);
+        });
+    }
+
+    pub(super) fn is_of_webhook(&self, group: &str) -> bool {
+        self.lock(|inner| inner.services.get(group).is_some_and(|it| it.is_webhook))
+    }
+
     /// Whether the program of this group is a client of the HTTP API.
     pub(super) fn is_of_client(&self, group: &str) -> bool {
         self.lock(|inner| inner.client_services.contains(service_of(group).0))

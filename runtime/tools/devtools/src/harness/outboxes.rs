@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings::api::BridgeInfo;
-use tidings::api::routes::ListBridges;
+use tidings::api::routes::{ListBridges, ListTopics};
 use tidings_checker::program::ProgramFailure;
 use tidings_config::config::OutboxConfig;
 use tokio::time::{Instant, sleep};
@@ -64,6 +64,12 @@ async fn look(
     if relays.len() < outboxes.len() {
         return Err("the node does not list all of them".into());
     }
+    // A killed node forgets its count of refused rows.
+    let topics = inspector.call(ListTopics::request()).await?;
+    for relay in &mut relays {
+        let name = format!("bridge.{}.refused", relay.name);
+        relay.refused = topics.iter().find(|topic| topic.name == name).map_or(0, |topic| topic.end);
+    }
     let n_left = groups.iter().map(|it| it.lag).chain(relays.iter().filter_map(|it| it.lag)).sum();
     Ok((relays, n_left))
 }
@@ -83,7 +89,9 @@ fn failure(relay: &BridgeInfo) -> Option<ProgramFailure> {
     }
     (0 < *refused).then(|| ProgramFailure {
         what: format!("the relay has refused {refused} of the rows in the outbox {name}"),
-        help: format!("the topic {name}.refused has the reasons, which a --check command can read"),
+        help: format!(
+            "the topic bridge.{name}.refused has the reasons, which a --check command can read"
+        ),
     })
 }
 

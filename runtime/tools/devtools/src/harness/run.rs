@@ -12,6 +12,7 @@ use tidings::api::{GroupInfo, NewTopic};
 use tidings_checker::history::{HistoryEvent, RunInfo};
 use tidings_checker::program::{Allowance, FinalCheck, ProgramFailure, ProgramSummary};
 use tidings_client::Connection;
+use tidings_config::config::Config;
 use tidings_types::filter::ANY_TYPE;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -64,7 +65,8 @@ pub struct RunPlan {
     /// Runs beside the workload.
     pub load: Option<UserCommand>,
     pub check: Option<UserCommand>,
-    pub outboxes: Outboxes,
+    /// The outboxes and webhooks of the nodes.
+    pub node_settings: Config,
     /// Set if a broker stores the topics: a process that copies the dead letters back from there.
     pub dead_letters: Option<NodeSetup>,
 }
@@ -145,12 +147,14 @@ async fn all(
     doubts: &mut InconclusiveReasons,
 ) {
     let info = expected(&plan);
-    let RunPlan { workload, planned, system, dead_letters, allowed, check, outboxes, .. } = plan;
+    let RunPlan { workload, planned, system, dead_letters, allowed, check, node_settings, .. } =
+        plan;
     let workload = Arc::new(workload);
     let logs: Vec<_> = system.processes.iter().map(|node| node.command.log.clone()).collect();
     let nodes = 1..=u32::from(system.n_nodes);
     let journal =
         Journal::new(system.n_nodes.into(), logs.len(), Arc::clone(&workload), recorder.clone());
+    node_settings.webhooks.keys().for_each(|name| journal.add_webhook(name));
     let inspectors = || {
         let new =
             |node| Inspector::new(node, Arc::clone(&workload), journal.clone(), recorder.clone());
@@ -193,7 +197,9 @@ async fn all(
         let members = nemesis.members();
         let mut inspectors: Vec<_> = inspectors().filter(|it| members.contains(&it.node)).collect();
         let timeout = workload.wall.max(DRAIN_WAIT_MIN);
-        source_failures.extend(drain_outboxes(&outboxes, &mut inspectors, timeout, doubts).await);
+        source_failures.extend(
+            drain_outboxes(&node_settings.outboxes, &mut inspectors, timeout, doubts).await,
+        );
         match dead_letters {
             Some(setup) => read_broker(setup, &nemesis, timeout, screen, doubts).await,
             None => read_everything(inspectors, &journal, timeout, screen, doubts).await,
@@ -266,12 +272,14 @@ pub(super) async fn begin(
 }
 
 /// A program names its handlers before it starts, but another thread reads its journal. Only a client of the HTTP
-/// API may have no journal.
+/// API may have no journal, and a webhook has none.
 async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<(), NoAnswer> {
     let began = Instant::now();
     for GroupInfo { service, subscriptions, .. } in groups {
         while journal.summary().groups.get(service).is_none_or(|it| it.handlers.is_empty()) {
-            if journal.is_of_client(service) && JOURNAL_TIMEOUT < began.elapsed() {
+            let is_silent_client =
+                journal.is_of_client(service) && JOURNAL_TIMEOUT < began.elapsed();
+            if is_silent_client || journal.is_of_webhook(service) {
                 journal.update_group(service, |summary| {
                     summary.is_unobserved = true;
                     summary.handlers = subscriptions

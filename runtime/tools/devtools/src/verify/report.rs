@@ -104,7 +104,10 @@ impl VerifyReport {
             violations,
             program_failures,
             replaying_groups: replaying.map(|(name, _)| name.clone()).collect(),
-            unobserved_groups: unobserved.map(|(name, _)| name.clone()).collect(),
+            unobserved_groups: unobserved
+                .filter(|(_, group)| !group.is_webhook)
+                .map(|(name, _)| name.clone())
+                .collect(),
             final_check: program.and_then(|it| it.check.clone()),
             has_program: program.is_some(),
             inconclusive,
