@@ -123,9 +123,9 @@ impl Recorder {
     ) {
         let (at_ms, now) = (clock.wall_ms(), clock.now());
         let mut deliveries = lock(&self.deliveries);
-        let GroupRecord { attempts: summary, unreadable, cycles, .. } = deliveries.of(group);
+        let GroupRecord { attempts: summary, waiting, cycles, .. } = deliveries.of(group);
         cycles.record(outcomes, now);
-        unreadable.record(outcomes, now);
+        waiting.record(outcomes, now);
         for outcome in outcomes {
             match outcome_text(&outcome.result) {
                 Some(("failed", _)) if asks_to_wait(&outcome.result) => {}

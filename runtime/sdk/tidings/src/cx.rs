@@ -14,6 +14,9 @@ use crate::emit::Emitted;
 use crate::event::Event;
 use crate::failure::{Failure, Handled};
 use crate::metadata::Metadata;
+use crate::outbox::OutboxRow;
+#[cfg(feature = "postgres")]
+use crate::postgres::transaction::Transaction;
 use crate::publish::Publisher;
 
 /// Context of one delivery: the event's [`Metadata`], `emit` and the publisher.
@@ -53,6 +56,8 @@ pub struct Cx {
     pub(crate) metadata: Metadata,
     pub(crate) emitted: Emitted,
     pub(crate) edits: RowEdits,
+    #[cfg(feature = "postgres")]
+    pub(crate) transaction: Option<Box<Transaction>>,
 }
 
 impl Cx {
@@ -63,7 +68,7 @@ impl Cx {
     }
 
     /// Publishes an event if, and only if, this handler call succeeds. It is committed together
-    /// with the ack.
+    /// with the ack, or with the transaction if the service has a database.
     ///
     /// Unless the event [has an id](Event::with_id), its id derives from the handled event. So it is the same when
     /// that event is handled again after a restore or a seek.
@@ -105,6 +110,29 @@ impl Cx {
     /// The handled event becomes a dead letter if the reply cannot be encoded as JSON, or exceeds 64 KiB.
     pub fn reply(&mut self, reply: impl Serialize) {
         self.emitted.reply(&reply, &self.metadata, self.context.group());
+    }
+
+    /// The connection with the transaction of this call, in a service with a [database](crate::plan::Plan::database).
+    ///
+    /// tidings commits the transaction if the handler returns `Ok(())`, and otherwise rolls it back. A statement
+    /// `commit` fails. Any SQL error fails the attempt, even if the handler ignores it, unless the handler rolls back
+    /// to a savepoint.
+    ///
+    /// # Panics
+    /// If the plan of the service has no database.
+    #[cfg(feature = "postgres")]
+    #[track_caller]
+    pub fn db(&self) -> &tokio_postgres::Client {
+        self.transaction.as_ref().expect("`cx.db()` needs `.database(…)` in the plan").client()
+    }
+
+    /// Takes the events that this call has emitted so far, as rows that you insert in your own transaction. The ack
+    /// then does not publish them. This is for an inbox with a driver such as sqlx; see `docs/inbox.md`.
+    ///
+    /// # Errors
+    /// A fatal failure in the cases that [`emit`](Self::emit) lists.
+    pub fn take_outbox_rows(&mut self) -> Result<Vec<OutboxRow>, Failure> {
+        self.emitted.take_rows(self.context.publisher())
     }
 
     /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
-use tidings_types::id::{ProducerId, Sequence};
-use tidings_types::layout::records::RecordsBuilder;
+use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::TopicName;
@@ -15,6 +15,7 @@ use crate::context::ServiceContext;
 use crate::event::{Event, EventId, EventType};
 use crate::failure::Failure;
 use crate::metadata::Metadata;
+use crate::outbox::OutboxRow;
 use crate::publish::{EncodedEvent, Publisher};
 use tidings_node::service::headers;
 use tidings_node::telemetry::spans::PublishSpans;
@@ -32,7 +33,7 @@ pub(crate) struct Emitted {
     /// Set by the first event.
     ids: Option<Box<DerivedIds>>,
     /// Whether the call is a reaction to a dead letter.
-    is_for_dead_letter: bool,
+    pub(crate) is_for_dead_letter: bool,
 }
 
 #[derive(Debug)]
@@ -80,21 +81,30 @@ impl Emitted {
 
     /// Sets the reply to `request`, if its publisher has asked this group.
     pub(crate) fn reply(&mut self, value: &impl Serialize, request: &Metadata, group: &str) {
+        self.reply_with(|| to_json(value).map_err(|error| error.to_string()), request, group);
+    }
+
+    /// As [`Emitted::reply`], with a function that returns the JSON.
+    pub(crate) fn reply_with(
+        &mut self,
+        encode: impl FnOnce() -> Result<Vec<u8>, String>,
+        request: &Metadata,
+        group: &str,
+    ) {
         if self.is_for_dead_letter || !reply::is_wanted(&request.delivery.event, group) {
             return;
         }
-        if let Err(reason) = self.try_reply(value, request) {
+        if let Err(reason) = encode().and_then(|json| self.try_reply(&json, request)) {
             self.problem.get_or_insert_with(|| format!("replying: {reason}"));
         }
     }
 
     fn try_reply(
         &mut self,
-        value: &impl Serialize,
+        json: &[u8],
         Metadata { delivery, .. }: &Metadata,
     ) -> Result<(), String> {
-        let json = to_json(value).map_err(|error| error.to_string())?;
-        let section = reply::section(&delivery.event, (delivery.topic, delivery.offset), &json);
+        let section = reply::section(&delivery.event, (delivery.topic, delivery.offset), json);
         self.reply = Some(section.map_err(|error| error.to_string())?);
         self.check_size(0)
     }
@@ -154,6 +164,37 @@ impl Emitted {
             section.other_types.push(EventType::of::<E>());
         }
         Ok(&mut section.builder)
+    }
+
+    /// Removes the events, so that an outbox publishes them instead of the ack. The reply stays.
+    pub(crate) fn take_rows(&mut self, publisher: &Publisher) -> Result<Vec<OutboxRow>, Failure> {
+        if let Some(problem) = &self.problem {
+            return Err(Failure::fatal(problem.as_str()));
+        }
+        let mut rows = Vec::new();
+        for EmittedSection { first_type, other_types, is_scheduled, builder } in
+            self.sections.drain(..)
+        {
+            // A row names its topic, so the id in the section does not matter.
+            let section = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
+            for event in Records::parse(section)?.events() {
+                rows.push(OutboxRow::new(first_type.topic, &event?.as_new(), is_scheduled));
+            }
+            other_types.into_iter().chain([first_type]).for_each(|it| publisher.announce(it));
+        }
+        Ok(rows)
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn reply_json(&self) -> Option<String> {
+        let (_, json) = reply::parse(&Records::parse(self.reply.clone()?).ok()?)?;
+        Some(json.to_string())
+    }
+
+    /// Forgets the call, so that its repetition gets the same ids.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn clear(&mut self) {
+        *self = Self { is_for_dead_letter: self.is_for_dead_letter, ..Self::default() };
     }
 
     /// Finishes the sections. Creates topics that do not exist, and registers the schemas of new types.

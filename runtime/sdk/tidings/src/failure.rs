@@ -22,6 +22,9 @@ use std::iter::successors;
 use std::panic::Location;
 use std::time::Duration;
 
+#[cfg(feature = "postgres")]
+use tokio_postgres::error::{DbError, SqlState};
+
 pub use tidings_core::worker_batches::FinalError;
 pub use tidings_types::layout::command::DeadReason;
 
@@ -53,6 +56,9 @@ pub type Handled = Result<(), Failure>;
 pub struct Failure {
     action: FailureAction,
     message: String,
+    /// The inbox recognizes conflicts and outages by it.
+    #[cfg(feature = "postgres")]
+    pub(crate) sql_state: Option<SqlState>,
 }
 
 /// The effect of a failure on its event.
@@ -70,33 +76,33 @@ pub(crate) enum FailureAction {
 impl Failure {
     /// The event is retried with back-off.
     pub fn retryable<K>(reason: impl Reason<K>) -> Self {
-        Self { action: FailureAction::Retry, message: reason.into_message() }
+        Self { action: FailureAction::Retry, ..reason.into_failure() }
     }
 
     /// The event is retried after `delay`, for example when a server sent `Retry-After`. It blocks
     /// later events with the same key, and uses no attempt: see [`FailureExt::retry_in`].
     pub fn retryable_in<K>(delay: Duration, reason: impl Reason<K>) -> Self {
-        Self { action: FailureAction::RetryIn(delay), message: reason.into_message() }
+        Self { action: FailureAction::RetryIn(delay), ..reason.into_failure() }
     }
 
     /// The event waits for a system that is down: see [`FailureExt::unavailable`].
     pub fn unavailable<K>(reason: impl Reason<K>) -> Self {
-        Self { action: FailureAction::Unavailable, message: reason.into_message() }
+        Self { action: FailureAction::Unavailable, ..reason.into_failure() }
     }
 
-    pub(crate) const fn without_room(message: String) -> Self {
-        Self { action: FailureAction::WaitForRoom, message }
+    pub(crate) fn without_room(message: String) -> Self {
+        Self { action: FailureAction::WaitForRoom, ..message.into() }
     }
 
     /// The event becomes a dead letter at once, because no retry can succeed.
     pub fn fatal<K>(reason: impl Reason<K>) -> Self {
-        Self { action: FailureAction::Fatal, message: reason.into_message() }
+        Self { action: FailureAction::Fatal, ..reason.into_failure() }
     }
 
     /// The event is acked as if the handler had succeeded, but events that it emitted are not
     /// published. The reason is logged and shown in the delivery history.
     pub fn skip<K>(reason: impl Reason<K>) -> Self {
-        Self { action: FailureAction::Skip, message: reason.into_message() }
+        Self { action: FailureAction::Skip, ..reason.into_failure() }
     }
 
     /// Whether the event becomes a dead letter at once.
@@ -110,13 +116,23 @@ impl Failure {
 
     /// A copy for one event of a failed batch, with the same action and text.
     pub(crate) fn copy_for_event(&self) -> Self {
-        Self { action: self.action, message: self.message.clone() }
+        Self { action: self.action, ..self.message.as_str().into() }
+    }
+
+    fn of_error(error: &(dyn Error + 'static)) -> Self {
+        Self {
+            action: FailureAction::Retry,
+            message: with_causes(error),
+            #[cfg(feature = "postgres")]
+            sql_state: successors(Some(error), |&cause| cause.source())
+                .find_map(|cause| Some(cause.downcast_ref::<DbError>()?.code().clone())),
+        }
     }
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self { action: FailureAction::Retry, message: with_causes(&*error.into()) }
+        Self::of_error(&*error.into())
     }
 }
 
@@ -124,25 +140,25 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 ///
 /// The compiler infers `K`. It only keeps the implementations from overlapping.
 pub trait Reason<K> {
-    /// The error and its causes in one line.
-    fn into_message(self) -> String;
+    /// A failure whose text has the error and its causes.
+    fn into_failure(self) -> Failure;
 }
 
 impl<E: Into<Failure>> Reason<Failure> for E {
-    fn into_message(self) -> String {
-        self.into().message
+    fn into_failure(self) -> Failure {
+        self.into()
     }
 }
 
 impl Reason<()> for Box<dyn Error> {
-    fn into_message(self) -> String {
-        with_causes(&*self)
+    fn into_failure(self) -> Failure {
+        Failure::of_error(&*self)
     }
 }
 
 impl Reason<()> for Box<dyn Error + Send> {
-    fn into_message(self) -> String {
-        with_causes(&*self)
+    fn into_failure(self) -> Failure {
+        Failure::of_error(&*self)
     }
 }
 

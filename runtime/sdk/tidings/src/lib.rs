@@ -113,6 +113,8 @@ pub mod failure;
 
 pub mod units;
 
+pub mod outbox;
+
 pub mod publish;
 
 pub mod context;
@@ -120,6 +122,9 @@ pub mod context;
 pub mod metadata;
 
 mod emit;
+
+#[cfg(feature = "postgres")]
+pub mod postgres;
 
 pub mod cx;
 
@@ -132,6 +137,9 @@ mod worker_context;
 pub mod state;
 
 pub mod handler;
+
+#[cfg(feature = "postgres")]
+mod run_inbox;
 
 mod run;
 
@@ -170,9 +178,6 @@ pub mod node;
 #[cfg(feature = "projection")]
 pub mod projection;
 
-#[cfg(feature = "postgres")]
-pub mod postgres;
-
 #[cfg(feature = "testkit")]
 pub mod testkit;
 
@@ -192,6 +197,11 @@ struct Events;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/replies.md")]
 struct Replies;
+
+/// They compile the page on the inbox.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/inbox.md")]
+struct Inbox;
 
 #[cfg(feature = "http")]
 pub use axum;

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use tidings_core::worker_batches::Delivery;
 use tidings_node::service::headers;
+use tidings_types::layout::headers::SOURCE;
 use tidings_types::offset::Offset;
 
 /// The metadata of a delivered event.
@@ -22,6 +23,11 @@ impl Metadata {
     /// external effects.
     pub fn event_id(&self) -> &str {
         self.delivery.event.id()
+    }
+
+    /// The header `source`, or an empty text. An id is unique only together with its topic and its source.
+    pub fn source(&self) -> &str {
+        self.header(SOURCE).unwrap_or_default()
     }
 
     /// Type of the event, such as `user.signed_up.v1`.

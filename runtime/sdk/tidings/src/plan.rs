@@ -20,6 +20,8 @@ use crate::handler::{Hook, Method, Reaction};
 use crate::hook::HookFn;
 use crate::limit::Limit;
 use crate::planned_handler::{Plannable, PlannedHandler};
+#[cfg(feature = "postgres")]
+use crate::postgres::Postgres;
 use crate::retry::Retry;
 use crate::run::{BatchFn, EachFn, ReactionFn, Runner, reaction_fn};
 
@@ -54,6 +56,8 @@ pub struct Plan<S> {
     pub(crate) tasks: Vec<TaskSpec>,
     pub(crate) strategy: Strategy,
     pub(crate) escalate_after: Option<Duration>,
+    #[cfg(feature = "postgres")]
+    pub(crate) database: Option<fn(&S) -> &Postgres>,
 }
 
 /// How the plan handles an event type.
@@ -89,6 +93,8 @@ impl<S> Plan<S> {
             tasks: Vec::new(),
             strategy: Strategy::OneForOne,
             escalate_after: None,
+            #[cfg(feature = "postgres")]
+            database: None,
         }
     }
 
@@ -100,6 +106,23 @@ impl<S> Plan<S> {
     #[must_use]
     pub const fn workers(mut self, n_workers: usize) -> Self {
         self.workers = n_workers;
+        self
+    }
+
+    /// Runs each handler and each reaction in a transaction, which it gets from [`Cx::db`](crate::cx::Cx::db). Its
+    /// changes, its emitted events and its reply take effect once, however often the event is delivered.
+    ///
+    /// `find` returns the database of a service value: `plan.database(|catalog| &catalog.db)`.
+    ///
+    /// The database needs the tables of `tidings outbox sql`, and a relay if a handler emits. While it lacks them or is
+    /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
+    /// deadlock, the handler runs again at once, up to four times. `docs/inbox.md` in the repository has an example.
+    ///
+    /// Keyed state, batches and broadcasts are a [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
+    #[cfg(feature = "postgres")]
+    #[must_use]
+    pub const fn database(mut self, find: fn(&S) -> &Postgres) -> Self {
+        self.database = Some(find);
         self
     }
 
@@ -270,7 +293,8 @@ impl<S> Plan<S> {
     /// the event type; it gets single events also if the handler of that type takes batches.
     ///
     /// Events that it emits are stored in one transaction with the dead letter. If it fails, the dead
-    /// letter is stored without them. After a crash it can run again.
+    /// letter is stored without them. It runs again after a crash, and after
+    /// [`unavailable`](crate::failure::FailureExt::unavailable).
     ///
     /// It runs after a fatal error, after the last attempt, after the wait limit of `retry_in`, and
     /// after the third crash of a process that was handling the event. It does not run for an event

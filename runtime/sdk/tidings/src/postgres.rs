@@ -1,11 +1,20 @@
 //! The inbox and the outbox of a service that owns a PostgreSQL database.
+//!
+//! [`Plan::database`](crate::plan::Plan::database) runs each handler in a transaction that takes effect once.
+//! [`Publisher::publish_within`](crate::publish::Publisher::publish_within) publishes with a transaction of your own.
+//! `docs/inbox.md` in the repository has the recipe.
 
 mod connector;
 mod error;
+pub(crate) mod inbox;
+mod pool;
+mod publish;
 mod tls;
+pub(crate) mod transaction;
 
 pub use connector::Connector;
 pub use error::{Error, describe};
+pub use pool::{Isolation, Postgres};
 pub use {deadpool_postgres, tokio_postgres};
 
 /// The SQL that creates the tables of the outbox and the inbox. Running it again changes nothing.

@@ -16,6 +16,8 @@ pub use crate::limit::Limit;
 pub use crate::node::Node;
 pub use crate::plan::OnMaxAttempts::{self, DeadLetter, PauseKey};
 pub use crate::plan::{Plan, Restart, Strategy};
+#[cfg(feature = "postgres")]
+pub use crate::postgres::Postgres;
 #[cfg(feature = "projection")]
 pub use crate::projection::Projection;
 pub use crate::publish::{AskError, PublishError, Published, Publisher, RawEvent, Request};

@@ -19,6 +19,8 @@ use crate::event::{Event, decode_stored};
 use crate::failure::{Failure, FailureAction, FinalError, Handled};
 use crate::handler::{Handler, HandlerInput, Reaction};
 use crate::metadata::Metadata;
+#[cfg(feature = "postgres")]
+use crate::run_inbox;
 use crate::worker_context::WorkerContext;
 use tidings_admin::handler_journal::RunningBatch;
 
@@ -92,15 +94,25 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
                 Ok(event) => event,
                 Err(error) => return worker_context.undecodable(&delivery, &error),
             };
-            let (span, parent) =
-                (worker_context.span(&delivery, 1), Parent::of_delivery(&delivery));
             let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
+            #[cfg(feature = "postgres")]
+            if worker_context.database.is_some() {
+                let reacting = run_inbox::react::<E, S>(
+                    (service, reaction),
+                    worker_context,
+                    events,
+                    (cx, error),
+                );
+                return Box::pin(reacting).await;
+            }
+            let (span, parent) =
+                (worker_context.span(&cx.delivery, 1), Parent::of_delivery(&cx.delivery));
             let reacted = {
                 let call = pin!(reaction.call(service, event, &error, &mut cx));
                 parent.around(call).instrument(span).await
             };
             let reacted = reacted.and_then(|()| cx.check_stateless());
-            worker_context.reaction(&cx.metadata.delivery, cx.emitted, reacted).await
+            worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await
         })
     })
 }
@@ -117,6 +129,8 @@ pub(crate) fn new_cx(
         metadata: Metadata { topic, delivery },
         emitted,
         edits: RowEdits::default(),
+        #[cfg(feature = "postgres")]
+        transaction: None,
     }
 }
 
@@ -128,7 +142,7 @@ pub(crate) fn run_from<E: Event>(first: &Delivery) -> impl Fn(&Delivery) -> bool
 }
 
 /// Handles single events, as long as they have the same topic and type and are not given up.
-async fn run_each<E: Event, S: Send>(
+async fn run_each<E: Event, S: Send + 'static>(
     (service, handler): (&mut S, impl for<'a> Handler<'a, S, E>),
     worker_context: &mut WorkerContext,
     events: &mut WorkerEvents,
@@ -137,6 +151,12 @@ async fn run_each<E: Event, S: Send>(
     let (is_in_run, mut delivery) = (run_from::<E>(&first), first);
     loop {
         let result = match decode_stored::<E>(&delivery.event) {
+            #[cfg(feature = "postgres")]
+            Ok(_) if worker_context.database.is_some() => {
+                let cx = new_cx(worker_context, events, delivery, Emitted::default());
+                let handler = (&mut *service, handler);
+                Box::pin(run_inbox::handle::<E, S>(handler, worker_context, events, cx)).await
+            }
             Ok(event) => {
                 let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
                 let running = worker_context.started(&cx.metadata.delivery, events);
@@ -144,8 +164,7 @@ async fn run_each<E: Event, S: Send>(
                 let handled = call.run(handler.call(service, event, &mut cx)).await;
                 let handled = handled.and_then(|()| cx.check_stateless());
                 let result =
-                    result(worker_context, events, &cx.metadata.delivery, cx.emitted, handled)
-                        .await;
+                    worker_context.result(events, &cx.metadata.delivery, cx.emitted, handled).await;
                 running.into_iter().for_each(|running| running.end(&result));
                 result
             }
@@ -213,24 +232,6 @@ fn put<E>(batch: &mut Batch<E>, cx: &mut BatchCx, metadata: Metadata, event: E) 
     cx.item_outcomes.push(outcome);
 }
 
-async fn result(
-    worker_context: &WorkerContext,
-    events: &WorkerEvents,
-    delivery: &Delivery,
-    emitted: Emitted,
-    handled: Handled,
-) -> DeliveryResult {
-    let sealed = match handled {
-        Ok(()) => emitted.seal(worker_context.context.publisher()).await,
-        Err(failure) => Err(failure),
-    };
-    match sealed {
-        Ok(sections) if sections.is_empty() => DeliveryResult::Done,
-        Ok(sections) => DeliveryResult::DoneEmitting(sections),
-        Err(failure) => worker_context.failed(delivery, &failure, events),
-    }
-}
-
 /// One result per event: from its own failure, or from the result of the handler.
 async fn batch_results(
     worker_context: &WorkerContext,
@@ -252,7 +253,7 @@ async fn batch_results(
             // Each event is retried alone, where the failure keeps its meaning.
             (None, Err(all)) => Err(Failure::retryable(all.to_string())),
         };
-        results.push(result(worker_context, events, &metadata.delivery, emitted, handled).await);
+        results.push(worker_context.result(events, &metadata.delivery, emitted, handled).await);
     }
     results
 }

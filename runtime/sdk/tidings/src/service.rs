@@ -264,6 +264,14 @@ pub enum PlanError {
         /// The event type of that handler.
         event_type: &'static str,
     },
+    /// The plan has a database, and something that does not fit one transaction for each event.
+    #[error("group {group}: a service with a database cannot have {conflict}")]
+    BesideDatabase {
+        /// Name of the group.
+        group: &'static str,
+        /// The other part of the plan, with the reason.
+        conflict: &'static str,
+    },
     /// A stateful service has `broadcast` or `replay_on_start` in its plan.
     #[error(
         "group {group}: a stateful service cannot broadcast, because all processes share its state"
@@ -295,6 +303,8 @@ where
     let name = GroupName::new(group).map_err(|source| PlanError::Group { group, source })?;
     let mut topics = topics_of::<S>(&plan)?;
     check_state(&plan)?;
+    #[cfg(feature = "postgres")]
+    check_database(&plan)?;
     if plan.is_stateful() {
         topics.push(name.timer_topic().map_err(|source| PlanError::Group { group, source })?);
         plan.handlers.push(PlannedHandler::of_expiry());
@@ -372,6 +382,22 @@ fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         Err(PlanError::StatefulBroadcast { group })
     } else {
         Ok(())
+    }
+}
+
+#[cfg(feature = "postgres")]
+fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
+    let conflicts = [
+        (plan.is_stateful(), "keyed state, because the two cannot commit together"),
+        (plan.is_broadcast, "a broadcast, because each process would repeat the change"),
+        (
+            !plan.declaration().batched.is_empty(),
+            "a batch handler, because each event has its own transaction",
+        ),
+    ];
+    match conflicts.into_iter().find(|&(is_planned, _)| is_planned && plan.database.is_some()) {
+        Some((_, conflict)) => Err(PlanError::BesideDatabase { group: S::GROUP, conflict }),
+        None => Ok(()),
     }
 }
 
@@ -502,6 +528,9 @@ where
             let handles_timers = plan.handlers.iter().any(|planned| planned.kind() == TIMER_TYPE);
             let worker_context =
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
+            #[cfg(feature = "postgres")]
+            let worker_context =
+                worker_context.with_database(plan.database.map(|find| find(&service).clone()));
             Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
         })
     })

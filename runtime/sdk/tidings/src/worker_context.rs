@@ -13,6 +13,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
+use tokio::time::sleep;
 use tracing::{Instrument, Span, debug, error_span, info, warn};
 
 use crate::codec::DecodeError;
@@ -21,7 +22,12 @@ use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
 use crate::metadata::Metadata;
+#[cfg(feature = "postgres")]
+use crate::postgres::Postgres;
 use tidings_admin::handler_journal::RunningHandler;
+
+/// The leader repeats a reaction at once, so the worker pauses if a system is unavailable.
+const REACTION_PAUSE: Duration = Duration::from_secs(1);
 
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
@@ -33,12 +39,27 @@ pub struct WorkerContext {
     hook: Option<HookFn>,
     /// Whether the plan has a handler for timers.
     pub(crate) handles_timers: bool,
+    #[cfg(feature = "postgres")]
+    pub(crate) database: Option<Postgres>,
 }
 
 impl WorkerContext {
     pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>, handles_timers: bool) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
-        Self { context: Arc::new(context), topics: BTreeMap::new(), worker, hook, handles_timers }
+        Self {
+            context: Arc::new(context),
+            topics: BTreeMap::new(),
+            worker,
+            hook,
+            handles_timers,
+            #[cfg(feature = "postgres")]
+            database: None,
+        }
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn with_database(self, database: Option<Postgres>) -> Self {
+        Self { database, ..self }
     }
 
     /// Prepares the call of a handler with `n_events`, which begin with `first`.
@@ -94,6 +115,25 @@ impl WorkerContext {
         name
     }
 
+    /// Result of a handler call, with its emitted events if it has succeeded.
+    pub(crate) async fn result(
+        &self,
+        events: &WorkerEvents,
+        delivery: &Delivery,
+        emitted: Emitted,
+        handled: Handled,
+    ) -> DeliveryResult {
+        let sealed = match handled {
+            Ok(()) => emitted.seal(self.context.publisher()).await,
+            Err(failure) => Err(failure),
+        };
+        match sealed {
+            Ok(sections) if sections.is_empty() => DeliveryResult::Done,
+            Ok(sections) => DeliveryResult::DoneEmitting(sections),
+            Err(failure) => self.failed(delivery, &failure, events),
+        }
+    }
+
     /// Result of a failed attempt, which is logged here and nowhere else.
     pub(crate) fn failed(
         &self,
@@ -118,12 +158,17 @@ impl WorkerContext {
     /// the dead letter. Without them if the reaction failed.
     pub(crate) async fn reaction(
         &self,
+        events: &WorkerEvents,
         delivery: &Delivery,
         emitted: Emitted,
         reacted: Handled,
     ) -> DeliveryResult {
         let sealed = match reacted {
             Ok(()) => emitted.seal_reaction(self.context.publisher()).await,
+            Err(failure) if failure.action() == FailureAction::Unavailable => {
+                sleep(REACTION_PAUSE.min(events.timeout(delivery) / 4)).await;
+                return self.failed(delivery, &failure, events);
+            }
             Err(failure) => Err(failure),
         };
         let n_bytes = |sections: &[Bytes]| -> usize {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, Config};
@@ -87,7 +88,7 @@ impl Connector {
             .await
             .map_err(|_| failed(format!("no answer within {:?}", self.timeout())))?
             .map_err(|error| failed(describe(&error)))?;
-        tokio::spawn(async move {
+        Handle::current().spawn(async move {
             if let Err(error) = connection.await {
                 debug!(error = describe(&error), "a connection to PostgreSQL has ended");
             }

@@ -1,6 +1,10 @@
-//! The errors of connections to PostgreSQL, with texts that name their causes.
+//! The errors of PostgreSQL, with texts that name their causes.
 
 use std::iter;
+
+use tokio_postgres::error::SqlState;
+
+use crate::publish::PublishError;
 
 /// Why PostgreSQL cannot be used. The text never has the password.
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +21,12 @@ pub enum Error {
         /// With the message of the server, if there is one.
         reason: String,
     },
+    /// The event cannot be encoded, or exceeds a limit.
+    #[error(transparent)]
+    Event(#[from] PublishError),
+    /// The insert into the outbox has failed.
+    #[error("cannot insert the event into tidings.outbox: {}", describe_own(.0))]
+    Outbox(#[source] tokio_postgres::Error),
 }
 
 /// The error in one line, with the message and the SQLSTATE of the server, or else with all its causes.
@@ -30,4 +40,21 @@ pub fn describe(error: &tokio_postgres::Error) -> String {
     let error: &dyn std::error::Error = error;
     let causes = iter::successors(Some(error), |&error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// Describes the error of a statement on the tables of tidings, with its remedy.
+pub(super) fn describe_own(error: &tokio_postgres::Error) -> String {
+    let remedy = "; apply the output of `tidings outbox sql --service-role ROLE` to this database";
+    describe(error) + if is_unprepared(error) { remedy } else { "" }
+}
+
+/// Whether a table or a right is missing.
+pub(super) fn is_unprepared(error: &tokio_postgres::Error) -> bool {
+    let states = [
+        SqlState::INVALID_SCHEMA_NAME,
+        SqlState::UNDEFINED_TABLE,
+        SqlState::UNDEFINED_COLUMN,
+        SqlState::INSUFFICIENT_PRIVILEGE,
+    ];
+    error.code().is_some_and(|state| states.contains(state))
 }

@@ -1,0 +1,160 @@
+//! The statements before and after a handler, which let each event take effect once.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Error, Row};
+
+use super::error::describe;
+use super::pool::Postgres;
+use super::publish::insert;
+use super::transaction::Transaction;
+use crate::emit::Emitted;
+use crate::failure::{Failure, Handled};
+use crate::metadata::Metadata;
+use crate::publish::Publisher;
+
+/// It waits for another transaction that has inserted the same row, whereas a `select` would not see that row.
+const INSERT: &str = "insert into tidings.inbox (consumer_group, topic, source, id) values ($1, $2, $3, $4) \
+    on conflict do nothing returning true";
+const SELECT_REPLY: &str = "select reply::text from tidings.inbox \
+    where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
+const UPDATE_REPLY: &str = "update tidings.inbox set reply = $5::text::json \
+    where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
+/// Without this limit, a handler with a long timeout would hide an outage for a long time.
+const BEGIN_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// The row of one event in the inbox of one group.
+#[derive(Clone, Copy)]
+pub(crate) struct InboxRow<'a> {
+    pub(crate) group: &'a str,
+    pub(crate) event: &'a Metadata,
+}
+
+/// The result of the insert into the inbox.
+pub(crate) enum Claim {
+    New(Box<Transaction>),
+    /// An earlier transaction has committed, with this reply as JSON.
+    Known(Option<String>),
+}
+
+impl InboxRow<'_> {
+    /// Begins a transaction that has inserted the row, unless the row exists.
+    ///
+    /// It gives up long before the timeout of the handler, which would count against the event.
+    pub(crate) async fn claim(
+        self,
+        database: &Postgres,
+        is_reaction: bool,
+        handler_timeout: Duration,
+    ) -> Result<Claim, Failure> {
+        let mut awaited = "a working connection from the pool";
+        let claim = async {
+            let transaction = Transaction::begin(database, handler_timeout).await?;
+            awaited = "the inbox, whose row an earlier attempt may still lock";
+            match self.insert_or_find(transaction.client(), is_reaction).await {
+                Ok(None) => Ok(Claim::New(Box::new(transaction))),
+                Ok(Some(row)) => {
+                    transaction.roll_back().await;
+                    Ok(Claim::Known(row.get(0)))
+                }
+                Err(error) => {
+                    let failure = match error.code() {
+                        // The user's own timeouts have ended the wait, for example for a migration.
+                        Some(&SqlState::LOCK_NOT_AVAILABLE | &SqlState::QUERY_CANCELED) => {
+                            transaction.unavailable(&describe(&error))
+                        }
+                        _ => transaction.failure(&error),
+                    };
+                    Err(transaction.fail(failure).await)
+                }
+            }
+        };
+        let limit = BEGIN_WAIT_MAX.min(handler_timeout / 2);
+        let claimed = timeout(limit, claim).await;
+        claimed.map_err(|_| {
+            Failure::unavailable(format!("{}: waited {limit:?} for {awaited}", database.name()))
+        })?
+    }
+
+    /// Commits with the emitted events and the reply if the handler has succeeded, and otherwise rolls back.
+    pub(crate) async fn finish(
+        self,
+        transaction: Transaction,
+        handled: Handled,
+        effects: (&mut Emitted, &Publisher),
+    ) -> Handled {
+        let written = match handled {
+            Ok(()) => self.write(&transaction, effects).await,
+            failed => failed,
+        };
+        match written {
+            Ok(()) => transaction.commit().await,
+            Err(failure) => Err(transaction.fail(failure).await),
+        }
+    }
+
+    /// Returns the row with the reply if the event is known.
+    async fn insert_or_find(
+        self,
+        client: &Client,
+        is_reaction: bool,
+    ) -> Result<Option<Row>, Error> {
+        // The last attempt may have committed at the moment of its timeout. Then there is nothing to react to.
+        if is_reaction && let Some(row) = self.query(client, SELECT_REPLY, None).await? {
+            return Ok(Some(row));
+        }
+        // A reaction has its own row, so that a redrive of the dead letter runs the handler.
+        let group = format!("{}{}", self.group, if is_reaction { "/dead-letter" } else { "" });
+        let own = InboxRow { group: &group, event: self.event };
+        // This repeats only if somebody deletes the row between the two statements.
+        while own.query(client, INSERT, None).await?.is_none() {
+            if let Some(row) = own.query(client, SELECT_REPLY, None).await? {
+                return Ok(Some(row));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn write(
+        self,
+        transaction: &Transaction,
+        (emitted, publisher): (&mut Emitted, &Publisher),
+    ) -> Handled {
+        transaction.close_guard().await?;
+        let (client, failure) = (transaction.client(), |error: Error| transaction.failure(&error));
+        let rows = emitted.take_rows(publisher)?;
+        if !rows.is_empty() && !has_relay(client).await.map_err(failure)? {
+            return Err(transaction.unavailable(
+                "no relay would publish the emitted events; add [outbox.NAME] with this database to the settings of the nodes",
+            ));
+        }
+        for row in &rows {
+            insert(client, row).await.map_err(failure)?;
+        }
+        if let Some(reply) = emitted.reply_json() {
+            self.query(client, UPDATE_REPLY, Some(&reply)).await.map_err(failure)?;
+        }
+        Ok(())
+    }
+
+    /// Runs a statement whose parameters are the primary key, and then the reply if there is one.
+    async fn query(
+        self,
+        client: &Client,
+        sql: &str,
+        reply: Option<&str>,
+    ) -> Result<Option<Row>, Error> {
+        let key = [self.group, self.event.topic(), self.event.source(), self.event.event_id()];
+        let texts = key.iter().chain(&reply);
+        let parameters: Vec<_> =
+            texts.map(|text| (text as &(dyn ToSql + Sync), Type::TEXT)).collect();
+        Ok(client.query_typed(sql, &parameters).await?.pop())
+    }
+}
+
+async fn has_relay(client: &Client) -> Result<bool, Error> {
+    Ok(!client.query_typed("select true from tidings.relay", &[]).await?.is_empty())
+}
