@@ -12,6 +12,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{self, ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use crate::harness::*;
@@ -86,6 +87,12 @@ fn nodes_link_only_if_they_have_a_version_in_common() {
     assert_eq!(refusal_of_hello(&cluster, 1, 3).as_deref(), refusal);
     assert_eq!(refusal_of_hello(&cluster, 900, 999).as_deref(), refusal);
     assert_eq!(refusal_of_hello(&cluster, 1, 999), None);
+
+    // The binary speaks TLS 1.2 with databases and the receivers of webhooks, but not with nodes.
+    let old = tls_of(&cluster.file("n3", ""), &TLS12);
+    let mut tls = ClientConnection::new(old, "n1".try_into().unwrap()).unwrap();
+    let error = tls.complete_io(&mut TcpStream::connect(address(&cluster, "n1")).unwrap());
+    assert_contains(&error.unwrap_err().to_string(), "ProtocolVersion");
 }
 
 /// Says hello to n1 as n3, with a range of versions. `runtime/engine/link/src/hello.rs` has the layout.
@@ -108,7 +115,8 @@ fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<Strin
     .concat();
     let socket = TcpStream::connect(address(cluster, "n1")).unwrap();
     socket.set_read_timeout(Some(secs(10))).unwrap();
-    let tls = ClientConnection::new(tls_of(&cluster.file("n3", "")), "n1".try_into().unwrap());
+    let tls =
+        ClientConnection::new(tls_of(&cluster.file("n3", ""), &TLS13), "n1".try_into().unwrap());
     let mut link = StreamOwned::new(tls.unwrap(), socket);
     link.write_all(&[&(hello.len() as u16).to_le_bytes()[..], &hello].concat()).unwrap();
 
@@ -119,14 +127,16 @@ fn refusal_of_hello(cluster: &Cluster, oldest: u16, newest: u16) -> Option<Strin
     (answer[0] != 0).then(|| String::from_utf8_lossy(&answer[1..]).into_owned())
 }
 
-fn tls_of(node_dir: &Path) -> Arc<ClientConfig> {
+fn tls_of(
+    node_dir: &Path,
+    version: &'static rustls::SupportedProtocolVersion,
+) -> Arc<ClientConfig> {
     let certificate = |name| CertificateDer::from_pem_file(node_dir.join(name)).unwrap();
     let key = PrivateKeyDer::from_pem_file(node_dir.join("tls.key")).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(certificate("../ca.crt")).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]);
     let config = config.unwrap().with_root_certificates(roots);
     Arc::new(config.with_client_auth_cert(vec![certificate("tls.crt")], key).unwrap())
 }

@@ -11,6 +11,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::version::TLS13;
 
 /// The files are read again for the first connection after this time.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,6 +71,6 @@ fn server_config(
     secret: PrivateKeyDer<'static>,
 ) -> Result<ServerConfig, Box<dyn Error>> {
     let builder = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions()?.with_no_client_auth();
+    let builder = builder.with_protocol_versions(&[&TLS13])?.with_no_client_auth();
     Ok(builder.with_single_cert(chain, secret)?)
 }
