@@ -70,7 +70,8 @@ fn provider() -> Result<Option<SdkTracerProvider>, String> {
         return Ok(None);
     }
     let Some(endpoint) = tidings_config::otel::endpoint()? else { return Ok(None) };
-    let client = CollectorClient::new(endpoint.starts_with("https://"))?;
+    let client = CollectorClient::new(endpoint.starts_with("https://"));
+    let client = client.map_err(|error| error.to_string())?;
     let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
     let exporter = exporter.map_err(|error| error.to_string())?;
     let provider = SdkTracerProvider::builder()

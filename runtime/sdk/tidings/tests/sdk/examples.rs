@@ -6,6 +6,8 @@ mod batch;
 mod emit;
 #[path = "../../examples/hello.rs"]
 mod hello;
+#[path = "../../examples/lifecycle.rs"]
+mod lifecycle;
 #[path = "../../examples/limits.rs"]
 mod limits;
 #[path = "../../examples/order_timeout.rs"]
@@ -14,8 +16,6 @@ mod order_timeout;
 mod projection;
 #[path = "../../examples/retry_and_dead_letter.rs"]
 mod retry_and_dead_letter;
-#[path = "../../examples/webhooks.rs"]
-mod webhooks;
 
 /// Each example asserts its own result.
 #[test]
@@ -23,9 +23,9 @@ fn all_examples_run() {
     batch::main().unwrap();
     emit::main();
     hello::main();
+    lifecycle::main();
     limits::main().unwrap();
     order_timeout::main();
     projection::main().unwrap();
     retry_and_dead_letter::main();
-    webhooks::main();
 }

@@ -1,6 +1,6 @@
 //! A service with an asynchronous start, a stop hook, headers, `anyhow` and a hook for metrics.
 //!
-//! Run it with `cargo run -p tidings -F examples --example webhooks`.
+//! Run it with `cargo run -p tidings -F examples --example lifecycle`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,12 +15,12 @@ struct OrderPlaced {
 }
 
 #[derive(Event, Serialize, Deserialize)]
-#[event(topic = "webhooks", type = "webhook.sent.v1", key = order_id)]
-struct WebhookSent {
+#[event(topic = "receipts", type = "receipt.sent.v1", key = order_id)]
+struct ReceiptSent {
     order_id: u64,
 }
 
-/// Stands for an HTTP client. Its first request fails.
+/// Stands for the client of a mail provider. Its first request fails.
 struct Client {
     n_requests: u32,
 }
@@ -36,17 +36,17 @@ impl Client {
         if self.n_requests == 1 {
             bail!("503 Service Unavailable");
         }
-        tracing::info!(tenant, idempotency_key, "webhook sent");
+        tracing::info!(tenant, idempotency_key, "receipt sent");
         Ok(())
     }
 }
 
-struct Webhooks {
+struct Receipts {
     client: Client,
 }
 
-impl Service for Webhooks {
-    const GROUP: &'static str = "webhooks";
+impl Service for Receipts {
+    const GROUP: &'static str = "receipts";
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         plan.workers(1)
@@ -61,16 +61,16 @@ impl Service for Webhooks {
     }
 }
 
-impl Webhooks {
+impl Receipts {
     async fn start(_: ServiceContext) -> Result<Self, Failure> {
-        Ok(Self { client: Client::connect().await.context("cannot reach the proxy")? })
+        Ok(Self { client: Client::connect().await.context("cannot reach the mail provider")? })
     }
 
     async fn placed(&mut self, order: OrderPlaced, cx: &mut Cx) -> Handled {
         let tenant = cx.header("tenant").context("the event has no tenant").fatal()?;
-        self.client.post(tenant, cx.event_id()).await.context("the webhook failed")?;
+        self.client.post(tenant, cx.event_id()).await.context("the receipt was not sent")?;
         // It inherits the headers `tenant` and `traceparent`.
-        cx.emit(WebhookSent { order_id: order.order_id }.with_header("channel", "https"));
+        cx.emit(ReceiptSent { order_id: order.order_id }.with_header("channel", "mail"));
         Ok(())
     }
 }
@@ -86,10 +86,10 @@ async fn count_failures(call: Call, next: Next<'_>) -> Handled {
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() {
-    let node = TestNode::builder().service_with(Webhooks::start).start().await;
+    let node = TestNode::builder().service_with(Receipts::start).start().await;
     node.publish(OrderPlaced { order_id: 1 }.with_header("tenant", "acme")).await;
-    node.wait_until_settled("webhooks").await;
-    assert_eq!(node.published::<WebhookSent>().await.len(), 1);
+    node.wait_until_settled("receipts").await;
+    assert_eq!(node.published::<ReceiptSent>().await.len(), 1);
     assert_eq!(N_FAILURES.load(Ordering::Relaxed), 1, "the first request has failed");
     node.stop().await;
 }
