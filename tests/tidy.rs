@@ -420,8 +420,8 @@ fn settings_are_documented() {
         for name in text.split(|c| !is_name(c)).filter(|name| name.starts_with("TIDINGS_")) {
             // The name of the bridge is between table and key.
             let parts: Vec<_> = name.split("__").collect();
-            let is_of_bridge = matches!(*parts, ["TIDINGS_BRIDGE", _, key]
-                if variables.contains(&format!("TIDINGS_BRIDGE__{key}")));
+            let is_of_bridge = matches!(*parts, [table @ ("TIDINGS_BRIDGE" | "TIDINGS_OUTBOX" | "TIDINGS_WEBHOOK"), _, key, ..]
+                if variables.contains(&format!("{table}__{key}")));
             if name != "TIDINGS_" && !variables.contains(name) && !is_of_bridge {
                 wrong.push(format!("{}: {name} does not exist", path.display()));
             }
@@ -782,7 +782,7 @@ fn toml_keys(text: &str) -> BTreeSet<String> {
             let mut parts = name.split('.');
             table = parts.next().unwrap_or_default();
             // A further table is a setting, after the name of a bridge.
-            let name = parts.nth(usize::from(table == "bridge"));
+            let name = parts.nth(usize::from(table != "broker"));
             keys.extend(name.map(|key| format!("{table}.{key}")));
         } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key)) {
             keys.insert(full_key(table, key));

@@ -60,3 +60,4 @@ mod test_mode;
 mod traces;
 mod verify;
 mod waiting;
+mod webhooks;

@@ -2,20 +2,21 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A bridge, which copies events between a topic and another broker. Counters start at zero when a node
-/// starts.
+/// A bridge, which copies events between topics and another system: a broker, the outbox of a database, or the
+/// receiver of a webhook. Counters start at zero when a node starts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default)]
 pub struct BridgeInfo {
     pub name: String,
-    /// `in`: from the broker to the topic. `out`: from the topic to the broker.
+    /// `in`: from the other system to tidings. `out`: from tidings to the other system.
     pub direction: String,
-    /// Addresses of the broker.
+    /// Addresses of the other system, without credentials. An outbox has the scheme `postgres`, and a webhook `http`
+    /// or `https`.
     pub url: String,
-    /// Stream, topic, queue, exchange or start of subjects at the broker.
+    /// Stream, topic, queue, exchange or start of subjects at a broker, or the table of an outbox. Empty for a webhook.
     pub remote: String,
-    /// Topic in tidings.
+    /// Topic in tidings. An outbox or a webhook lists its topics and patterns, with commas.
     pub topic: String,
     /// `running`, `idle` (nothing to copy yet), `failing` (see `last_error`), `paused`, `restarting`, `stopped` or
     /// `not_running`.
@@ -40,7 +41,7 @@ pub struct BridgeInfo {
     /// `in`: messages that cannot become events, which are in the topic `bridge.NAME.refused`. `out`:
     /// dead letters.
     pub refused: u64,
-    /// Why copying was last interrupted, or why the broker last refused an event.
+    /// Why copying was last interrupted, or why the other system last refused an event.
     pub last_error: Option<String>,
     /// RFC 3339.
     pub last_error_at: Option<String>,

@@ -70,6 +70,9 @@ pub(crate) fn problems(
         }
         problems.push(problem);
     }
+    for problem in problems.iter_mut().filter(|problem| problem.kind == "paused") {
+        explain_paused_bridge(problem, groups, bridges);
+    }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);
     problems
@@ -273,6 +276,30 @@ fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
         group: Some(group.clone()),
         command: format!("tidings bridge show {name}"),
         ..problem(3, "failing", format!("{group} is failing"))
+    }
+}
+
+/// A webhook also pauses itself, and the error of its waiting event then says why.
+fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridges: &[BridgeInfo]) {
+    let group = groups.iter().find(|group| problem.group.as_ref() == Some(&group.name));
+    let Some(group) = group.filter(|it| it.paused_by.as_deref() == Some("operator")) else {
+        return;
+    };
+    let Some(bridge) = bridges.iter().find(|it| bridge_group(&it.name) == group.name) else {
+        return;
+    };
+    problem.detail = match bridge.direction.as_str() {
+        "in" => format!("Events wait at {} until it is resumed.", bridge.url),
+        _ => format!(
+            "It sends nothing to {} until it is resumed. {} pending.",
+            bridge.url,
+            count(group.lag, "event is", "events are")
+        ),
+    };
+    problem.command = format!("tidings bridge resume {}", bridge.name);
+    if 0 < group.retrying {
+        problem.severity = 3;
+        problem.error.clone_from(&bridge.last_error);
     }
 }
 

@@ -56,10 +56,13 @@ mod rabbitmq;
 #[cfg(feature = "postgres")]
 mod outbox;
 
+#[cfg(feature = "webhooks")]
+mod webhook;
+
 use std::mem;
 
 use tidings::{Error, Node, Result};
-use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig};
+use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookConfig};
 use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
@@ -67,7 +70,8 @@ pub use crate::properties::BrokerProperties;
 
 /// Adds the configured bridges to a node, and the broker that stores some of its topics.
 pub trait Bridges: Sized {
-    /// Runs each `[bridge.NAME]` of the configuration, and connects to its `[broker]`.
+    /// Runs each `[bridge.NAME]`, `[outbox.NAME]` and `[webhook.NAME]` of the configuration, and connects to its
+    /// `[broker]`.
     ///
     /// # Errors
     /// [`Error::Bridge`] or [`Error::Broker`] if the settings do not suit the broker, or if this program
@@ -83,6 +87,8 @@ impl Bridges for Node {
         let specs = bridges.into_iter().map(|(name, bridge)| spec(name, bridge));
         let outboxes = mem::take(&mut config.outboxes).into_iter();
         let specs = specs.chain(outboxes.map(|(name, outbox)| outbox_spec(&name, outbox)));
+        let webhooks = mem::take(&mut config.webhooks);
+        let specs = specs.chain(webhooks.iter().map(|(name, webhook)| webhook_spec(name, webhook)));
         let specs = specs.collect::<Result<Vec<_>>>()?;
         let node = self.extend(move |options| {
             options.services.extend(specs);
@@ -118,6 +124,7 @@ fn missing_feature(scheme: &str) -> String {
         "kafka" => "kafka",
         "amqp" | "amqps" => "rabbitmq",
         "postgres" => "postgres",
+        "https" => "webhooks",
         _ => "nats",
     };
     format!("this program was built without the feature {feature:?}")
@@ -132,6 +139,17 @@ fn outbox_spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec> {
         Err(missing_feature("postgres"))
     };
     spec.map_err(|reason| Error::Bridge { table: format!("outbox.{name}"), reason })
+}
+
+fn webhook_spec(name: &str, config: &WebhookConfig) -> Result<ServiceSpec> {
+    #[cfg(feature = "webhooks")]
+    let spec = webhook::spec(name, config);
+    #[cfg(not(feature = "webhooks"))]
+    let spec = {
+        let _ = config;
+        Err(missing_feature("https"))
+    };
+    spec.map_err(|reason| Error::Bridge { table: format!("webhook.{name}"), reason })
 }
 
 /// The service that runs a bridge, with the client that its URL asks for.

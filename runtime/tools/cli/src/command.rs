@@ -82,6 +82,7 @@ mod tail;
 mod topic;
 
 mod up;
+mod webhook;
 
 use std::future::Future;
 
@@ -191,9 +192,12 @@ pub(crate) enum Command {
     #[cfg(feature = "postgres")]
     #[command(subcommand)]
     Outbox(outbox::Command),
-    /// Bridges to NATS, Kafka and RabbitMQ: list, show, pause, resume
+    /// Bridges to brokers, outboxes and webhooks: list, show, pause, resume
     #[command(subcommand)]
     Bridge(bridge::Command),
+    /// Outgoing webhooks: make a secret; `bridge` lists them
+    #[command(subcommand)]
+    Webhook(webhook::Command),
     /// Dead letters: events a group could not handle
     #[command(subcommand, visible_alias = "dlq")]
     Dead(dead::Command),
@@ -261,6 +265,7 @@ impl Command {
             #[cfg(feature = "postgres")]
             Self::Outbox(command) => outbox::run(context, command),
             Self::Bridge(command) => wait_for(bridge::run(context, command)),
+            Self::Webhook(command) => webhook::run(context, command),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::State(command) => wait_for(state::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),

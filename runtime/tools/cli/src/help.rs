@@ -7,7 +7,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "serve", "status"]),
     ("Publish and read events", &["publish", "tail", "consume", "event", "scheduled"]),
     ("Manage topics", &["topic", "schema", "asyncapi"]),
-    ("Connect other systems", &["bridge", "outbox"]),
+    ("Connect other systems", &["bridge", "webhook", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),
     ("Operate a cluster", &["node", "certs", "config", "backup", "restore"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),

@@ -114,7 +114,7 @@ pub fn not_started(error: Error) -> CliError {
         Error::Bridge { .. } | Error::Broker { .. } => (
             ConfigError::EXIT,
             "T0113",
-            "docs/bridges.md explains the settings, and how to build the clients of brokers",
+            "docs/bridges.md, docs/outbox.md and docs/webhooks.md explain the settings and the features",
         ),
         Error::Tracing(_) => (ConfigError::EXIT, "T0110", "docs/tracing.md explains the variables"),
         Error::Http(error) if error.is_configuration() => {

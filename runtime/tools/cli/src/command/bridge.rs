@@ -1,4 +1,4 @@
-//! `tidings bridge`: list, show, pause and resume bridges to other brokers.
+//! `tidings bridge`: list, show, pause and resume bridges to other brokers, outboxes and webhooks.
 
 use clap::{Args, Subcommand};
 use tidings::api::routes::{ListBridges, PauseGroup, ResumeGroup};
@@ -11,7 +11,7 @@ use tidings_node::shared::bridge_status::bridge_group;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// List bridges
+    /// List bridges, outboxes and webhooks
     Ls,
     /// Show one bridge: positions on both sides, and the last error
     Show(Name),
@@ -23,7 +23,7 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Name {
-    /// Name of the bridge
+    /// Name of the bridge, the outbox or the webhook
     bridge: String,
 }
 
@@ -36,7 +36,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let bridges = client.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
-                output.hint("no bridges: docs/bridges.md says how to configure them");
+                output.hint("no bridges: docs/bridges.md, docs/outbox.md and docs/webhooks.md say how to configure them");
             } else {
                 output.next(&["tidings bridge show NAME"]);
             }
@@ -77,8 +77,12 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
 /// Both ends, in the direction of the events.
 fn ends(bridge: &BridgeInfo) -> [String; 2] {
     let BridgeInfo { url, remote, topic, direction, .. } = bridge;
-    let there = format!("{url} {remote}");
-    let here = format!("topic {topic}");
+    let there = if remote.is_empty() { url.clone() } else { format!("{url} {remote}") };
+    let here = match topic.as_str() {
+        "*" => "all topics".to_owned(),
+        several if several.contains([',', '*']) => format!("topics {several}"),
+        one => format!("topic {one}"),
+    };
     if direction == "in" { [there, here] } else { [here, there] }
 }
 
@@ -149,5 +153,8 @@ mod tests {
         assert_eq!(shown[5..], ["12,000", "-", "0"]);
         bridge.direction = "out".to_owned();
         assert_eq!(cells(&bridge)[2..4], ["topic orders", "kafka://b1 ORDERS"]);
+        let (url, topic) = ("https://crm".to_owned(), "users, orders.*".to_owned());
+        let webhook = BridgeInfo { url, topic, remote: String::new(), ..bridge };
+        assert_eq!(cells(&webhook)[2..4], ["topics users, orders.*", "https://crm"]);
     }
 }

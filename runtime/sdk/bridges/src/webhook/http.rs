@@ -1,0 +1,204 @@
+//! Reaches the receiver of a webhook over HTTP or HTTPS, through the proxy that the environment names.
+
+use std::error::Error;
+use std::iter::successors;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use httpdate::parse_http_date;
+use reqwest::header::{CONTENT_TYPE, DATE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use reqwest::{Client, Response, Url, redirect};
+use tidings_cloudevents::percent;
+use tidings_config::config::WebhookConfig;
+use tidings_config::quantity::show_duration;
+use tokio::time::timeout;
+use tokio_rustls::rustls::crypto::aws_lc_rs;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::webhook::receiver::{Answer, NoAnswer, Receiver};
+use crate::webhook::redaction::Redaction;
+use crate::webhook::request::Request;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The status decides about the event. The body is read only for an excerpt, and to use the connection again.
+const BODY_BYTES_MAX: usize = 16 << 10;
+const BODY_TIME_MAX: Duration = Duration::from_secs(1);
+/// Node.js and uvicorn close an idle connection after 5 s, and a request in that moment would fail.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(4);
+/// The headers that the settings cannot replace.
+const OWN_HEADERS: [&str; 6] = [
+    "content-encoding",
+    "content-length",
+    "transfer-encoding",
+    "webhook-id",
+    "webhook-signature",
+    "webhook-timestamp",
+];
+
+pub(super) struct HttpReceiver {
+    client: Client,
+    url: Url,
+    timeout: Duration,
+    redaction: Redaction,
+}
+
+impl HttpReceiver {
+    pub(super) fn new(config: &WebhookConfig) -> Result<Self, String> {
+        let url = Url::parse(config.url.expose()).map_err(|error| format!("url: {error}"))?;
+        let client = Client::builder()
+            .tls_backend_preconfigured(tls(&url, &config.ca_file)?)
+            .user_agent(concat!("tidings/", env!("CARGO_PKG_VERSION")))
+            .default_headers(headers(config)?)
+            // Only the operator chooses who gets the events.
+            .redirect(redirect::Policy::none())
+            .timeout(config.timeout)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIME_MAX)
+            .build()
+            .map_err(causes)?;
+        let redaction = Redaction::new(&credentials(&client, &url, config)?);
+        Ok(Self { client, url, timeout: config.timeout, redaction })
+    }
+
+    fn describe(&self, error: reqwest::Error) -> NoAnswer {
+        if error.is_connect() {
+            NoAnswer::NotSent(format!("the receiver cannot be reached: {}", causes(error)))
+        } else if error.is_timeout() {
+            let timeout = show_duration(self.timeout);
+            NoAnswer::Interrupted(format!("the receiver has not answered within {timeout}"))
+        } else {
+            NoAnswer::Interrupted(format!("the receiver has not answered: {}", causes(error)))
+        }
+    }
+}
+
+impl Receiver for HttpReceiver {
+    fn address(&self) -> String {
+        self.url.origin().ascii_serialization()
+    }
+
+    async fn post(&self, Request { headers, body }: Request) -> Result<Answer, NoAnswer> {
+        let request = self.client.post(self.url.clone()).headers(headers).body(body);
+        let response = request.send().await.map_err(|error| self.describe(error))?;
+        let status = response.status();
+        let retry_after = retry_after(response.headers(), SystemTime::now());
+        let mut body = Vec::new();
+        let is_complete = timeout(BODY_TIME_MAX, read(response, &mut body)).await == Ok(true);
+        Ok(Answer { status, retry_after, excerpt: self.redaction.excerpt(&body, is_complete) })
+    }
+}
+
+/// Reads the start of a body, and returns whether that was all of it.
+async fn read(mut response: Response, body: &mut Vec<u8>) -> bool {
+    while body.len() < BODY_BYTES_MAX {
+        match response.chunk().await {
+            Ok(Some(chunk)) => body.extend(chunk.iter().take(BODY_BYTES_MAX - body.len())),
+            end => return end.is_ok(),
+        }
+    }
+    false
+}
+
+/// The header has seconds or a date. A date is measured against the receiver's own clock, if the answer shows it.
+fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name: HeaderName| headers.get(name)?.to_str().ok();
+    let date = |name| parse_http_date(text(name)?).ok();
+    match text(RETRY_AFTER)?.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => date(RETRY_AFTER)?.duration_since(date(DATE).unwrap_or(now)).ok(),
+    }
+}
+
+/// The two innermost causes of an error, without the URL. The outer causes only name the layers of the client.
+fn causes(error: reqwest::Error) -> String {
+    let error: &dyn Error = &error.without_url();
+    let chain = successors(Some(error), |&error| error.source());
+    let mut causes: Vec<_> = chain.map(ToString::to_string).collect();
+    causes.split_off(causes.len().saturating_sub(2)).join(": ")
+}
+
+fn headers(config: &WebhookConfig) -> Result<HeaderMap, String> {
+    let mut headers = HeaderMap::new();
+    // Many web frameworks do not parse `application/cloudevents+json`.
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    for (key, value) in &config.headers {
+        let wrong = |why: &str| format!("headers.{key}: {why}");
+        let name: HeaderName = key.parse().map_err(|_| wrong("it is not the name of a header"))?;
+        if OWN_HEADERS.contains(&name.as_str()) {
+            return Err(wrong("tidings sets this header itself"));
+        }
+        let value = HeaderValue::from_str(value.expose().trim());
+        let mut value = value.map_err(|_| wrong("the value has a control character"))?;
+        value.set_sensitive(true);
+        headers.insert(name, value);
+    }
+    Ok(headers)
+}
+
+/// Each part of a request that may be a credential, as it is sent and as it is decoded.
+fn credentials(client: &Client, url: &Url, config: &WebhookConfig) -> Result<Vec<String>, String> {
+    // The client turns the user and the password of the URL into a header.
+    let request =
+        client.post(url.clone()).build().map_err(|error| format!("url: {}", causes(error)))?;
+    let mut parts = vec![url.username(), url.path()];
+    parts.extend(url.password().into_iter().chain(url.query()));
+    parts.extend(request.headers().values().filter_map(|value| value.to_str().ok()));
+    parts.extend(config.headers.values().map(|value| value.expose()));
+    let decoded = parts.iter().filter_map(|part| percent::decode(part));
+    Ok(decoded.chain(parts.iter().map(ToString::to_string)).collect())
+}
+
+fn tls(url: &Url, ca_file: &Path) -> Result<ClientConfig, String> {
+    let authorities = if ca_file.as_os_str().is_empty() {
+        rustls_native_certs::load_native_certs().certs
+    } else {
+        let read = CertificateDer::pem_file_iter(ca_file).and_then(Iterator::collect);
+        read.map_err(|error| format!("ca_file {}: {error}", ca_file.display()))?
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    if roots.is_empty() && url.scheme() == "https" {
+        return Err(
+            "ca_file: no certificate authority was found; name a PEM file that has one".to_owned()
+        );
+    }
+    Ok(ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("the default provider has the default versions")
+        .with_root_certificates(roots)
+        .with_no_client_auth())
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_config::config::Secret;
+
+    use super::*;
+
+    #[test]
+    fn retry_after_has_seconds_or_a_date() {
+        let at = |time| format!("Fri, 01 Jan 2027 {time}:00 GMT");
+        let seconds = |value: &str, date: &str| {
+            let headers = [(RETRY_AFTER, value.parse().unwrap()), (DATE, date.parse().unwrap())];
+            let now = parse_http_date(&at("12:00")).unwrap();
+            retry_after(&headers.into_iter().collect(), now).map(|after| after.as_secs())
+        };
+        assert_eq!(seconds("90", ""), Some(90));
+        assert_eq!(seconds(&at("12:02"), ""), Some(120));
+        assert_eq!(seconds(&at("09:02"), &at("09:01")), Some(60));
+        assert_eq!([&at("11:59"), "-1", "soon"].map(|value| seconds(value, "")), [None; 3]);
+    }
+
+    #[test]
+    fn a_wrong_header_is_named_without_its_value() {
+        for (name, value) in [("a b", "sesame"), ("Webhook-Id", "sesame"), ("a", "open\nsesame")] {
+            let wrong = [(name.to_owned(), Secret::new(value))].into();
+            let error =
+                headers(&WebhookConfig { headers: wrong, ..Default::default() }).unwrap_err();
+            assert!(error.starts_with(&format!("headers.{name}: ")) && !error.contains("sesame"));
+        }
+    }
+}

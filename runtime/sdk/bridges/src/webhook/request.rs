@@ -1,0 +1,97 @@
+//! The signed request for an event, by <https://www.standardwebhooks.com>.
+
+use aws_lc_rs::digest::{self, SHA256};
+use aws_lc_rs::hmac::{self, Key};
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
+use reqwest::header::HeaderMap;
+use tidings_cloudevents::attribute::{ID, SOURCE, TRACE_CONTEXT};
+use tidings_cloudevents::{CloudEvent, json};
+use tidings_types::event::NewEvent;
+
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) headers: HeaderMap,
+    /// The CloudEvent in JSON, also if its data is binary: the official libraries expect JSON.
+    pub(super) body: String,
+}
+
+impl Request {
+    /// `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
+    pub(super) fn new(event: &NewEvent<'_>, topic: &str, keys: &[Key], now_secs: u64) -> Self {
+        let event = CloudEvent::of(event, topic);
+        let mut headers = HeaderMap::new();
+        for name in TRACE_CONTEXT {
+            if let Some(Ok(value)) = event.attribute(name).map(str::parse) {
+                headers.insert(name, value);
+            }
+        }
+        let id = message_id(&event, topic);
+        let body = json::to_string(event);
+        let signed = format!("{id}.{now_secs}.{body}");
+        let sign =
+            |key| format!("v1,{}", BASE64_STANDARD.encode(hmac::sign(key, signed.as_bytes())));
+        let signatures = keys.iter().map(sign).collect::<Vec<_>>().join(" ");
+        headers.insert("webhook-id", id.parse().expect("base64 is ASCII"));
+        headers.insert("webhook-timestamp", now_secs.into());
+        headers.insert("webhook-signature", signatures.parse().expect("base64 is ASCII"));
+        Self { headers, body }
+    }
+}
+
+/// Receivers drop a request whose id they know. The id of an event is unique only within its topic and its source,
+/// and it can contain dots, which separate the signed parts.
+fn message_id(event: &CloudEvent, topic: &str) -> String {
+    let [source, id] = [SOURCE, ID].map(|name| event.attribute(name).unwrap_or_default());
+    let mut hash = digest::Context::new(&SHA256);
+    for part in [topic, source, id] {
+        hash.update(&(part.len() as u64).to_be_bytes());
+        hash.update(part.as_bytes());
+    }
+    format!("msg_{}", BASE64_URL_SAFE_NO_PAD.encode(hash.finish()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::time::UNIX_EPOCH;
+
+    use standardwebhooks::{Webhook, WebhookError};
+
+    use super::*;
+
+    fn id_of([topic, source, id]: [&str; 3]) -> String {
+        let mut event = CloudEvent::default();
+        event.set_default(SOURCE, source);
+        event.set_default(ID, id);
+        message_id(&event, topic)
+    }
+
+    #[test]
+    fn the_id_tells_topics_and_sources_apart() {
+        let events = [["a", "b", "1.1"], ["x", "b", "1.1"], ["a", "x", "1.1"], ["a", "b1", ".1"]];
+        assert_eq!(BTreeSet::from(events.map(id_of)).len(), events.len());
+    }
+
+    /// Receivers store these ids, so an upgrade must not change them.
+    #[test]
+    fn the_id_is_stable_and_has_no_dot() {
+        assert_eq!(id_of(["a", "b", "1.1"]), "msg_JEGbEO-_a0W82BDhtQfzS86BiqoMoxZtcmsWfdPdsqA");
+    }
+
+    #[test]
+    fn standardwebhooks_1_0_1_refuses_a_binary_body_but_verifies_an_event_with_binary_data() {
+        let payload = b"\xff\x00\xfe";
+        let event = NewEvent { id: "1", kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload };
+        let keys = [1, 2].map(|byte| Key::new(hmac::HMAC_SHA256, &[byte; 32]));
+        let now_secs = UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let Request { headers, body } = Request::new(&event, "files", &keys, now_secs);
+        assert!(body.contains(r#""data_base64":"/wD+""#), "{body}");
+
+        let verify =
+            |byte, body| Webhook::from_bytes(vec![byte; 32]).unwrap().verify(body, &headers);
+        verify(1, body.as_bytes()).unwrap();
+        verify(2, body.as_bytes()).unwrap();
+        assert!(matches!(verify(3, body.as_bytes()), Err(WebhookError::InvalidSignature)));
+        assert!(matches!(verify(1, payload), Err(WebhookError::InvalidPayload)));
+    }
+}

@@ -1,0 +1,185 @@
+//! The handler of a webhook: it sends an event, and turns the answer into the result of the attempt.
+//!
+//! | answer | result |
+//! |---|---|
+//! | 2xx | The event is acknowledged. |
+//! | 410 | The group is paused, and the event waits. |
+//! | 429 or 503, with `retry-after` | The event waits for that time, and uses no attempt. |
+//! | no connection | The event waits for the receiver, and uses no attempt. |
+//! | any other, or none | The attempt has failed. |
+
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use reqwest::StatusCode;
+use tidings_core::declaration::Declaration;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_node::service::{BoxFuture, Handler, ServiceEnv, WorkerEvents};
+use tidings_node::shared::bridge_status::BridgeStatus;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::command::Command;
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+use tracing::warn;
+
+use crate::webhook::receiver::{Answer, NoAnswer, Receiver};
+use crate::webhook::request::Request;
+use crate::webhook::secrets::Secrets;
+
+const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
+/// The longest time for which `retry-after` also holds back the events of other keys.
+const QUIET_TIME_MAX: Duration = Duration::from_secs(60);
+/// A worker that may not send returns its event after this time, so that it delays no shutdown or seek.
+const RETURN_AFTER: Duration = Duration::from_millis(250);
+/// The time between two log lines about failed requests.
+const LOG_INTERVAL_MS: u64 = 60_000;
+
+/// The parts that all workers of a webhook share on this node. Times are monotonic.
+pub(super) struct Webhook<R> {
+    receiver: R,
+    secrets: Secrets,
+    declaration: Declaration,
+    status: Arc<BridgeStatus>,
+    /// The receiver has asked for no requests until then.
+    quiet_until_ms: AtomicU64,
+    next_log_ms: AtomicU64,
+}
+
+impl<R> Webhook<R> {
+    pub(super) fn new(
+        receiver: R,
+        secrets: Secrets,
+        declaration: Declaration,
+        status: Arc<BridgeStatus>,
+    ) -> Self {
+        let (quiet_until_ms, next_log_ms) = Default::default();
+        Self { receiver, secrets, declaration, status, quiet_until_ms, next_log_ms }
+    }
+}
+
+/// One worker, which has one request open at a time.
+pub(super) struct Sender<R> {
+    webhook: Arc<Webhook<R>>,
+    env: ServiceEnv,
+}
+
+impl<R: Receiver> Handler for Sender<R> {
+    fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut next = events.next();
+            while let Some(delivery) = next {
+                let result = self.attempt(&delivery, events).await;
+                next = events.finish(result);
+            }
+        })
+    }
+}
+
+impl<R: Receiver> Sender<R> {
+    pub(super) const fn new(webhook: Arc<Webhook<R>>, env: ServiceEnv) -> Self {
+        Self { webhook, env }
+    }
+
+    async fn attempt(&self, delivery: &Delivery, events: &WorkerEvents) -> DeliveryResult {
+        // A follower can get an event before it knows the name of a new topic.
+        let Some(topic) = events.topic_name(delivery.topic).filter(|_| self.may_send()) else {
+            sleep(RETURN_AFTER).await;
+            return DeliveryResult::NotStarted;
+        };
+        if !self.webhook.declaration.handles(&topic, delivery.event.kind()) {
+            return DeliveryResult::Ignored;
+        }
+        match self.send(delivery, &topic).await {
+            Ok(answer) if answer.status.is_success() => {
+                self.webhook.status.copied(1, (None, None), events.wall_ms());
+                DeliveryResult::Done
+            }
+            Ok(answer) => self.refused(delivery, events, answer).await,
+            Err(NoAnswer::NotSent(reason)) => {
+                self.report(&reason, "");
+                WorkerEvents::unavailable(delivery, reason)
+            }
+            Err(NoAnswer::Interrupted(reason)) => {
+                self.report(&reason, "");
+                events.failed(delivery, FailureClass::Error, reason)
+            }
+        }
+    }
+
+    fn may_send(&self) -> bool {
+        let Webhook { status, quiet_until_ms, .. } = &*self.webhook;
+        !status.is_paused() && quiet_until_ms.load(Ordering::Relaxed) <= self.now_ms()
+    }
+
+    async fn send(&self, delivery: &Delivery, topic: &str) -> Result<Answer, NoAnswer> {
+        let keys = self.webhook.secrets.keys().await.map_err(NoAnswer::NotSent)?;
+        // The receiver compares it with its own clock, so it is the real time even if a test has advanced the node.
+        let now_secs = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let request = Request::new(&delivery.event.as_new(), topic, &keys, now_secs);
+        self.webhook.receiver.post(request).await
+    }
+
+    async fn refused(
+        &self,
+        delivery: &Delivery,
+        events: &WorkerEvents,
+        answer: Answer,
+    ) -> DeliveryResult {
+        let reason = describe(answer.status);
+        self.report(&reason, &answer.excerpt);
+        match (answer.status, answer.retry_after) {
+            (StatusCode::GONE, _) => {
+                if let Err(error) = self.pause().await {
+                    warn!(group = %self.env.group, %error, "the webhook cannot be paused yet");
+                }
+                events.retry_in(delivery, RETRY_AFTER_MIN, reason)
+            }
+            (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, Some(after)) => {
+                let after = after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX);
+                // An event that gets this answer every time must not stop the other keys every time.
+                if delivery.attempt == 1 {
+                    let until_ms = self.now_ms() + millis(after.min(QUIET_TIME_MAX));
+                    self.webhook.quiet_until_ms.fetch_max(until_ms, Ordering::Relaxed);
+                }
+                events.retry_in(delivery, after, reason)
+            }
+            _ => events.failed(delivery, FailureClass::Error, reason),
+        }
+    }
+
+    async fn pause(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
+        let (node, name) = (&self.env.handle, self.env.group.clone());
+        let group = node.read_state(move |state| state.group(&name)).await?;
+        let group = group.ok_or("this node does not know its group")?.id;
+        node.run(Command::SetPaused { group, is_paused: true }).await?;
+        warn!(group = %self.env.group, "the webhook is paused, because its receiver is gone");
+        Ok(())
+    }
+
+    /// Only the status gets the excerpt of the answer, because the results of attempts are logged.
+    fn report(&self, reason: &str, excerpt: &str) {
+        let Webhook { status, next_log_ms, .. } = &*self.webhook;
+        let shown = if excerpt.is_empty() { reason } else { &format!("{reason}: {excerpt}") };
+        status.event_failed(shown, self.env.handle.wall_ms());
+        if next_log_ms.load(Ordering::Relaxed) <= self.now_ms() {
+            next_log_ms.store(self.now_ms() + LOG_INTERVAL_MS, Ordering::Relaxed);
+            warn!(group = %self.env.group, reason, "a request of the webhook has failed");
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        millis(self.env.handle.now())
+    }
+}
+
+fn describe(status: StatusCode) -> String {
+    let consequence = match status {
+        StatusCode::GONE => ", which pauses the webhook",
+        _ if status.is_redirection() => ", and webhooks follow no redirects",
+        _ => "",
+    };
+    format!("the receiver answers {status}{consequence}")
+}
