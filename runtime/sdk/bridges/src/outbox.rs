@@ -79,10 +79,14 @@ async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
 async fn relay_for_ever(outbox: &Outbox, node: &NodeHandle) {
     let mut backoff = Backoff::new();
     loop {
-        let Err(failure) = async { Relay::start(outbox, node).await?.run().await }.await;
+        let (Err(failure), backlog) = match Relay::start(outbox, node).await {
+            Ok(mut relay) => (relay.run().await, relay.backlog()),
+            Err(failure) => (Err(failure), None),
+        };
         // The last batch of the previous leader can arrive after this relay has asked for the position.
         if backoff.has_failed() || !failure.is_overtaken() {
             outbox.status.failed(&failure.to_string(), wall_ms());
+            outbox.status.set_lag(backlog);
         }
         backoff.wait().await;
     }

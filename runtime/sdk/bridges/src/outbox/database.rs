@@ -195,7 +195,7 @@ impl<'a> Database<'a> {
              )
              select count(*) from deleted"
         );
-        Ok(self.number(&sql).await? == DELETED_MAX)
+        self.clean(&sql).await
     }
 
     /// Deletes some rows of the inbox whose retention has ended. Returns whether there may be more.
@@ -212,7 +212,20 @@ impl<'a> Database<'a> {
              )
              select count(*) from deleted"
         );
-        Ok(self.number(&sql).await? == DELETED_MAX)
+        self.clean(&sql).await
+    }
+
+    /// Runs a step of a clean-up. It gives way to a lock, because no row is published while it waits.
+    async fn clean(&self, sql: &str) -> Result<bool> {
+        match self.number(&format!("set local lock_timeout = '10ms'; {sql}")).await {
+            Err(DatabaseError::Request(error))
+                if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) =>
+            {
+                in_time(self.client.batch_execute("rollback")).await?;
+                Ok(false)
+            }
+            n_deleted => Ok(n_deleted? == DELETED_MAX),
+        }
     }
 
     /// Runs statements in one transaction, and returns the last value that they select.

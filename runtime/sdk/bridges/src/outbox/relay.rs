@@ -43,7 +43,6 @@ impl<'a> Relay<'a> {
         let deleted_through = database.deleted_through().await?;
         let published = node.source_position(&outbox.source).await?;
         info!(outbox = outbox.name, published, "the relay has connected");
-        outbox.status.connected(wall_ms());
         let now = Instant::now();
         let mut relay =
             Self { outbox, node, database, published, lag: 0, count_at: now, clean_at: now };
@@ -53,7 +52,10 @@ impl<'a> Relay<'a> {
         Ok(relay)
     }
 
-    pub(super) async fn run(mut self) -> Result<Infallible, Failure> {
+    pub(super) async fn run(&mut self) -> Result<Infallible, Failure> {
+        // A connection alone ends no failure: behind a lock, each attempt connects and then waits until its deadline.
+        self.round().await?;
+        self.outbox.status.connected(wall_ms());
         let mut pause = PAUSE_MIN;
         loop {
             let n_rows = self.round().await?;
@@ -64,6 +66,11 @@ impl<'a> Relay<'a> {
                 sleep(pause).await;
             }
         }
+    }
+
+    /// The rows that are known to wait, if there are any.
+    pub(super) fn backlog(&self) -> Option<u64> {
+        (0 < self.lag).then_some(self.lag)
     }
 
     /// Publishes the first rows, and returns their number.
