@@ -48,6 +48,7 @@ mod lone_node;
 mod membership;
 mod monitoring;
 mod openapi;
+mod outbox;
 mod postgres;
 mod project;
 mod release;

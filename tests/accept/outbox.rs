@@ -1,0 +1,13 @@
+//! The relay of an outbox, between a real PostgreSQL and real nodes.
+//!
+//! A version in the comment of a test names the software on which the behaviour was seen. The tests themselves run
+//! the servers on the `PATH`, and print their versions.
+
+mod shop;
+
+mod connections;
+mod designs;
+mod disasters;
+mod rows;
+mod slow;
+mod writers;
