@@ -238,6 +238,14 @@ function nodeView(node, isFar) {
   );
 }
 
+/** The system that a bridge connects, in a few words. */
+function otherEnd({ direction, url, remote }) {
+  const [scheme, address] = url.split('://');
+  if (scheme === 'postgres') return `outbox of ${address.split('/').at(-1)}`;
+  if (scheme.startsWith('http')) return `webhook to ${address}`;
+  return `${direction === 'in' ? 'from' : 'to'} ${scheme} ${remote}`;
+}
+
 function serviceCard(service, common) {
   const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
   const handler = service.main.handler_ms;
@@ -249,13 +257,7 @@ function serviceCard(service, common) {
         problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '',
       )
     : bridge
-      ? h(
-          'span.soft',
-          bridge.direction === 'in' ? 'from ' : 'to ',
-          bridge.url.split(':')[0],
-          ' ',
-          bridge.remote,
-        )
+      ? h('span.soft', otherEnd(bridge))
       : h('span.soft', count(running, 'worker'), handler ? `, ${duration(handler.p50)} each` : '');
   return h(
     'a.service',
