@@ -49,7 +49,7 @@ loom() {
 # Checks the types and the format of the Python library, and of the programs that use it.
 lint_python() (
     cd runtime/sdk/python || return
-    programs=(../../../{services/welcome-python,tests/accept/languages,tests/accept/verify/bank})
+    programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )
@@ -57,7 +57,7 @@ lint_python() (
 # The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
 lint_typescript() {
     npm run --silent --workspace tidings check &&
-        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/welcome-typescript/*.mts tests/accept/languages/*.mts
+        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/languages/*.mts
 }
 
 # Runs the libraries' own tests with the binary of a profile: debug or release.

@@ -82,7 +82,7 @@ fn verify_relaxed(flags: &str) -> Command {
 }
 
 /// For a test that writes or reads the files of the run.
-fn verify_in(folder: &Folder, flags: &str) -> Command {
+pub(crate) fn verify_in(folder: &Folder, flags: &str) -> Command {
     let mut command = relaxed(tidings(&format!("verify {flags}")));
     command.current_dir(folder.path());
     command
