@@ -7,9 +7,24 @@ import { z } from "zod";
 const Amount = z.object({ order_id: z.string(), cents: z.int().nonnegative() });
 const Payment = Amount.extend({ payment_id: z.string() });
 
-const OrderAccepted = event({ topic: "order-results", type: "order.accepted.v1", key: "order_id", data: Amount });
-const PaymentCaptured = event({ topic: "payments", type: "payment.captured.v1", key: "order_id", data: Payment });
-const RefundDue = event({ topic: "refunds", type: "refund.due.v1", key: "order_id", data: Payment });
+const OrderAccepted = event({
+  topic: "order-results",
+  type: "order.accepted.v1",
+  key: "order_id",
+  data: Amount,
+});
+const PaymentCaptured = event({
+  topic: "payments",
+  type: "payment.captured.v1",
+  key: "order_id",
+  data: Payment,
+});
+const RefundDue = event({
+  topic: "refunds",
+  type: "refund.due.v1",
+  key: "order_id",
+  data: Payment,
+});
 
 const pool = new pg.Pool({ connectionString: process.env.DATABASE_URL });
 
