@@ -187,10 +187,7 @@ async fn all(
     let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
     let own_load = plan.load.map(|it| it.start_load(nemesis.address_variables()));
     let survived = under_load(load, &workload, &planned, &mut nemesis, screen).await;
-    let mut source_failures = Vec::new();
-    if let Some(own_load) = own_load {
-        source_failures.extend(own_load.stop().await);
-    }
+    let mut source_failures = Vec::from_iter(async { own_load?.stop().await }.await);
     let is_back = recover(survived, &mut nemesis).await;
     watches.shutdown().await;
     if is_back {
