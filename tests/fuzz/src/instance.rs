@@ -328,7 +328,15 @@ impl Attacker<'_> {
         let (limit, tenant_limit) = (self.limit(), self.limit());
         let tenant_limit = (tenant_limit != Limit::default())
             .then_some(TenantLimit { separator: 'k', limit: tenant_limit });
-        Declaration { handled, ignored, batched, batching, limit, tenant_limit }
+        Declaration {
+            handled,
+            ignored,
+            batched,
+            batching,
+            limit,
+            tenant_limit,
+            ..Declaration::default()
+        }
     }
 
     fn send_command(&mut self, command: Command) {

@@ -295,6 +295,7 @@ impl Workload {
             batching: self.batching.unwrap_or_default(),
             limit: self.limit,
             tenant_limit: (self.tenant_limit != Limit::default()).then_some(tenant_limit),
+            ..Declaration::default()
         }
     }
 

@@ -51,6 +51,8 @@ pub struct HandlerRequest {
     /// Without a type, it gets all events of its topics that no other handler takes.
     #[serde(rename = "type")]
     pub kind: Option<String>,
+    /// Declares a cron schedule, whose ticks the handler gets. It replaces `topic` and `type`.
+    pub schedule: Option<HandlerScheduleRequest>,
     pub retry: Option<RetryPolicyRequest>,
     /// How long after its first failure an event may be kept waiting with `delay_ms`.
     pub wait_limit_ms: Option<u64>,
@@ -62,6 +64,19 @@ pub struct HandlerRequest {
     /// Whether the handler takes several events in one call. It needs `workers`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub batch: bool,
+}
+
+/// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct HandlerScheduleRequest {
+    /// Lower-case letters, digits, `_` and `-`.
+    pub name: String,
+    /// Minute, hour, day, month and weekday, such as `0 2 * * *`.
+    pub cron: String,
+    /// A name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
+    pub zone: Option<String>,
 }
 
 /// The limit of the back-off doubles from `first_ms` to `last_ms`, and each delay is random below its limit.

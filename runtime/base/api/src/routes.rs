@@ -11,8 +11,8 @@ use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
     backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, events::*,
-    fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*, schemas::*,
-    services::*, state::*, test_mode::*, topics::*,
+    fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*,
+    schedules::*, schemas::*, services::*, state::*, test_mode::*, topics::*,
 };
 
 // The gateway searches the table from the top, so the routes of publishers and consumers come first.
@@ -146,6 +146,18 @@ routes! {
         ListInstances() = GET "/v1/instances" for Operator => 200, json Vec<InstanceInfo>;
         /// List the bridges to other brokers.
         ListBridges() = GET "/v1/bridges" for Operator => 200, json Vec<BridgeInfo>;
+    }
+    "schedules" {
+        /// List the cron schedules.
+        ListSchedules() = GET "/v1/schedules" for Operator => 200, json Vec<ScheduleInfo>;
+        /// Show a cron schedule with its next due times.
+        ShowSchedule(name) = GET "/v1/schedules/{name}" for Operator => 200, json ScheduleInfo;
+        /// Create or change a cron schedule. Repeating the request changes nothing.
+        SetSchedule(name) = PUT "/v1/schedules/{name}" for Operator, body NewSchedule => 200, json ScheduleInfo;
+        /// Remove a cron schedule that no running service declares.
+        RemoveSchedule(name) = DELETE "/v1/schedules/{name}" for Operator => 200, json ScheduleInfo;
+        /// Publish an extra tick now.
+        RunSchedule(name) = POST "/v1/schedules/{name}/run" for Operator, body Empty => 200, json ScheduleInfo;
     }
     "credentials" {
         /// List the credentials, without secrets.

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::name::{
-    BadName, CredentialName, GroupName, INTERNAL_PREFIX, TIMER_TOPIC_PREFIX, TopicName, service_of,
+    BadName, CredentialName, GroupName, INTERNAL_PREFIX, TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX,
+    TopicName, service_of,
 };
 
 /// A credential, as the replicated state keeps it. It does not contain the secret.
@@ -82,10 +83,10 @@ impl Permissions {
         self.topics_of(group).is_some()
     }
 
-    /// The timer topic of a group needs no pattern.
+    /// The internal topics of a group need no pattern.
     pub fn may_consume(&self, group: &GroupName, topic: &TopicName) -> bool {
         self.topics_of(group).is_some_and(|patterns| {
-            group.is_timer_topic(topic) || patterns.iter().any(|pattern| pattern.matches(topic))
+            group.is_own_topic(topic) || patterns.iter().any(|pattern| pattern.matches(topic))
         })
     }
 
@@ -129,6 +130,11 @@ impl TopicPattern {
         Self(TIMER_TOPIC_PREFIX.to_owned())
     }
 
+    /// Stands for the tick topic of a group.
+    pub fn ticks() -> Self {
+        Self(TICK_TOPIC_PREFIX.to_owned())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -153,7 +159,8 @@ impl TopicPattern {
     #[inline]
     pub fn text_includes(pattern: &str, topic: &str) -> bool {
         if topic.starts_with(INTERNAL_PREFIX) {
-            return pattern == TIMER_TOPIC_PREFIX;
+            return matches!(pattern, TIMER_TOPIC_PREFIX | TICK_TOPIC_PREFIX)
+                && topic.starts_with(pattern);
         }
         pattern
             .strip_suffix('*')

@@ -40,6 +40,11 @@ impl EventFilter {
         Self::new(if is_fired { TopicPattern::timers() } else { TopicPattern::all() }, event_type)
     }
 
+    /// The ticks of one schedule of a service, by their type.
+    pub fn of_ticks(tick_type: &str) -> Self {
+        Self::new(TopicPattern::ticks(), tick_type)
+    }
+
     /// The type, or [`ANY_TYPE`].
     pub fn kind(&self) -> &str {
         self.event_type.as_deref().unwrap_or(ANY_TYPE)

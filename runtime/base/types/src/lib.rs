@@ -14,6 +14,8 @@ pub mod name;
 
 pub mod credential;
 
+pub mod cron;
+
 pub mod schema;
 
 pub mod retention;

@@ -270,6 +270,14 @@ pub const SCHEMA_VERSIONS_MAX: usize = 4;
 pub const OWNER_SCHEMA_BYTES_MAX: usize = 4 * MIB;
 /// All schemas. They are part of the checkpoint.
 pub const ALL_SCHEMA_BYTES_MAX: usize = 16 * MIB;
+/// Cron schedules of a cluster. They are part of the checkpoint.
+pub const SCHEDULES_MAX: usize = 2_000;
+/// Cron schedules of one service.
+pub const GROUP_SCHEDULES_MAX: usize = 100;
+/// A cron expression, and the name of a time zone.
+pub const TIMING_BYTES_MAX: usize = 128;
+/// The type, the key and the data that a cron schedule gives its ticks.
+pub const TICK_EVENT_BYTES_MAX: usize = KIB;
 /// Bytes that the scheduled events of one topic take in the store. Further events are refused.
 pub const TOPIC_SCHEDULED_BYTES_MAX: u64 = 4 * 1024 * MIB as u64;
 /// Due events that one command appends to their topics.

@@ -1,4 +1,4 @@
-//! Validated names of topics, groups and credentials.
+//! Validated names of topics, groups, credentials and schedules.
 //!
 //! Names are never used as paths: files on disk are named by number.
 
@@ -170,10 +170,19 @@ name!(
     CredentialName
 );
 
+name!(
+    /// Name of a [cron schedule](crate::cron).
+    #[derive(Deserialize)]
+    #[serde(try_from = "String")]
+    ScheduleName
+);
+
 /// The names of [internal topics](TopicName::is_internal) begin with this.
 pub(crate) const INTERNAL_PREFIX: &str = "tidings.";
 /// The name of a [timer topic](GroupName::timer_topic) begins with this and a dot.
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
+/// The name of a [tick topic](GroupName::tick_topic) begins with this and a dot.
+pub const TICK_TOPIC_PREFIX: &str = "tidings.schedules";
 
 impl GroupName {
     /// The group that a broadcast service with this name has for an owner, such as `users.n2`.
@@ -195,9 +204,29 @@ impl GroupName {
 
     /// Whether this is the [timer topic](Self::timer_topic) of the group.
     pub fn is_timer_topic(&self, topic: &TopicName) -> bool {
-        let group =
-            topic.0.strip_prefix(TIMER_TOPIC_PREFIX).and_then(|rest| rest.strip_prefix('.'));
-        group == Some(&self.0)
+        self.is_named_in(topic, TIMER_TOPIC_PREFIX)
+    }
+
+    /// The topic that gets the ticks of this group's schedules, such as `tidings.schedules.catalog`.
+    ///
+    /// # Errors
+    /// [`BadName::Length`] if the name leaves no room for the prefix.
+    pub fn tick_topic(&self) -> Result<TopicName, BadName> {
+        TopicName::new(format!("{TICK_TOPIC_PREFIX}.{self}"))
+    }
+
+    /// Whether this is the [tick topic](Self::tick_topic) of the group.
+    pub fn is_tick_topic(&self, topic: &TopicName) -> bool {
+        self.is_named_in(topic, TICK_TOPIC_PREFIX)
+    }
+
+    /// Whether this is an internal topic of the group.
+    pub fn is_own_topic(&self, topic: &TopicName) -> bool {
+        self.is_timer_topic(topic) || self.is_tick_topic(topic)
+    }
+
+    fn is_named_in(&self, topic: &TopicName, prefix: &str) -> bool {
+        topic.0.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.')) == Some(&self.0)
     }
 
     /// The owner, if this is a group of a broadcast service.

@@ -40,6 +40,8 @@ pub enum Share {
     WaitingRequests,
     /// The calls of its instances that wait at the leader for a handler.
     WaitingCalls,
+    /// The cron schedules of its groups.
+    Schedules,
 }
 
 /// The use of a resource, in the unit of that resource.
@@ -80,6 +82,7 @@ impl Share {
             | Self::Groups
             | Self::Subscriptions
             | Self::EventTypes
+            | Self::Schedules
             | Self::SchemaBytes
             | Self::CompiledSchemaBytes => RetryClass::Never,
             Self::Connections
@@ -111,6 +114,7 @@ impl fmt::Display for Share {
             Self::Groups => "groups",
             Self::Subscriptions => "subscriptions",
             Self::EventTypes => "event types",
+            Self::Schedules => "schedules",
             Self::SchemaBytes => "bytes of schemas",
             Self::CompiledSchemaBytes => "bytes of compiled schemas",
             Self::Connections => "connections",

@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
+use tidings_types::cron::{DeclaredSchedules, ScheduleRequest, Timing};
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};
@@ -23,7 +24,9 @@ use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::{Event, Records};
 use tidings_types::layout::reply;
-use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX};
+use tidings_types::limits::{
+    CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
+};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::schema::SchemaOwner;
 
@@ -113,7 +116,7 @@ impl<'a> Principal<'a> {
         mut topics: impl Iterator<Item = &'t TopicName>,
     ) -> Result<(), Refused> {
         let is_allowed =
-            |it: &&_| group.is_timer_topic(it) || self.permissions.may_consume(group, it);
+            |it: &&_| group.is_own_topic(it) || self.permissions.may_consume(group, it);
         if let Some(topic) = topics.find(|topic| !is_allowed(topic)) {
             Forbidden::check_public(topic)?;
             let (credential, topic) = (self.credential.clone(), topic.clone());
@@ -165,6 +168,12 @@ impl<'a> Principal<'a> {
                     None => Ok(()),
                 }
             }
+            Command::RequestCron(request) => match &**request {
+                ScheduleRequest::Declare { group, schedules } if are_within_limits(schedules) => {
+                    self.check_membership(*group)
+                }
+                _ => Err(Forbidden::Command.into()),
+            },
             &Command::JoinGroup { group, node, incarnation }
             | &Command::RejoinGroup { group, node, incarnation, .. } => {
                 check_own((node, incarnation)).and_then(|()| self.check_membership(group))
@@ -335,12 +344,17 @@ impl<'a> Principal<'a> {
 }
 
 fn check_declaration(declaration: &Declaration) -> Result<(), BadMessage> {
-    let fits = declaration.filter_sets().all(EventFilters::is_within_limits);
+    let fits = declaration.filter_sets().all(EventFilters::is_within_limits)
+        && are_within_limits(&declaration.schedules);
     if fits && declaration.batching.wait <= DURATION_MAX {
         Ok(())
     } else {
         Err(BadMessage::InvalidDeclaration)
     }
+}
+
+fn are_within_limits(schedules: &DeclaredSchedules) -> bool {
+    schedules.len() <= GROUP_SCHEDULES_MAX && schedules.values().all(Timing::is_within_limits)
 }
 
 #[cfg(test)]

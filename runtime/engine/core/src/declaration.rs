@@ -7,6 +7,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cron::DeclaredSchedules;
 use tidings_types::filter::EventFilters;
 use tidings_types::limits::DELIVERY_EVENTS_DEFAULT;
 use tidings_types::timer::EXPIRY_TYPE;
@@ -27,6 +28,8 @@ pub struct Declaration {
     pub limit: Limit,
     /// The limit of each tenant.
     pub tenant_limit: Option<TenantLimit>,
+    /// Its cron schedules. `handled` has the types of their ticks.
+    pub schedules: DeclaredSchedules,
 }
 
 /// How batches are formed for handlers that take several events in one call.

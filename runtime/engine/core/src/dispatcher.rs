@@ -75,6 +75,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::mem;
 
+use tidings_types::cron::DeclaredSchedules;
 use tidings_types::effect::{Effect, GroupSnapshot, Refused};
 use tidings_types::id::{GroupId, NodeId, Token, TopicId};
 use tidings_types::layout::command::PoisonEvent;
@@ -380,6 +381,21 @@ impl Dispatcher {
             n_blocked,
             n_uncommitted: events.n_delivered() - events.count(Stage::InFlight),
         })
+    }
+
+    /// The groups of which a running member declares a cron schedule.
+    pub(crate) fn groups_with_schedules(&self) -> impl Iterator<Item = GroupId> {
+        self.groups.iter().filter_map(|(&id, group)| {
+            group.members.declarations().any(|(_, it)| !it.schedules.is_empty()).then_some(id)
+        })
+    }
+
+    /// The cron schedules of each member. `None` if the group has no member, or a member that has not said which
+    /// version it runs.
+    pub(crate) fn declared_schedules(&self, group: GroupId) -> Option<Vec<&DeclaredSchedules>> {
+        let members = &self.groups.get(&group)?.members;
+        let declared: Vec<_> = members.declarations().map(|(_, it)| &it.schedules).collect();
+        (!declared.is_empty() && declared.len() == members.n_members()).then_some(declared)
     }
 
     /// Which events of a group wait, and why; `None` if the group is unknown.

@@ -28,6 +28,8 @@ pub mod retry;
 
 pub mod supervision;
 
+pub mod cron;
+
 pub mod declaration;
 
 pub mod backlog;

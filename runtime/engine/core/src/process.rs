@@ -45,6 +45,8 @@ mod scheduled;
 
 mod releaser;
 
+mod ticker;
+
 mod throttling;
 
 #[cfg(test)]
@@ -83,6 +85,7 @@ use crate::process::memberships::GroupMemberships;
 use crate::process::publish_rates::PublishRates;
 use crate::process::releaser::Releaser;
 use crate::process::requests::{Requester, Requests};
+use crate::process::ticker::Ticker;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
 use crate::session::{SessionId, ToLeader, ToMember};
 use crate::task::{Done, EventRead, ReadResult, StoreResult, Task};
@@ -150,6 +153,7 @@ pub struct Process<R> {
     /// When they are reported again, unless there is a reply.
     report_crash_at: Duration,
     releaser: Releaser,
+    ticker: Ticker,
     /// When the last process of this node is removed from the groups that this process has not
     /// joined. `None` if that is done, or if the failure detector does it.
     leave_former_at: Option<Duration>,
@@ -263,6 +267,7 @@ impl<R> Process<R> {
             poison_events,
             report_crash_at: now.mono,
             releaser: Releaser::default(),
+            ticker: Ticker::default(),
             leave_former_at: timeout_factor.is_none().then(|| now.mono + FORMER_GROUPS_AFTER),
             dispatcher: Dispatcher::new(Token::new(1))
                 .with_payload_bytes(payload_bytes)
@@ -389,6 +394,7 @@ impl<R> Process<R> {
             self.leave_former_groups(now);
             self.check_instances(now);
             self.advance_publish_rates(now);
+            self.run_ticker(now, out);
             self.hand_over(now, out);
             self.join_cluster(now, out);
             self.refuse_expired(now, out);
@@ -590,6 +596,7 @@ impl<R> Process<R> {
         self.work.retain(Work::is_for_member);
         if let Some(replica) = &self.replica {
             self.releaser.reset(replica.state());
+            self.ticker.reset();
         }
         if !is_leader {
             self.dispatcher.stop_leading();

@@ -20,6 +20,7 @@ mod events;
 mod gauges;
 mod groups;
 mod keyed_state;
+mod schedules;
 mod schemas;
 mod services;
 mod status;

@@ -8,7 +8,7 @@ use tidings_node::error::{CallError, CommandError};
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
-use tidings_types::name::{CredentialName, TIMER_TOPIC_PREFIX, TopicName, TopicSource, service_of};
+use tidings_types::name::{CredentialName, TopicName, TopicSource, service_of};
 use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
@@ -28,7 +28,7 @@ impl Admin {
             (self.cluster_view().await?, self.node.read_state(StateMachine::clone).await?);
         let is_listed = |name: &TopicName| match only {
             Some(only) => only.as_str() == name.shown(),
-            None => !name.as_str().starts_with(TIMER_TOPIC_PREFIX),
+            None => !name.is_internal(),
         };
         // A topic at a broker may exist only as copies.
         let mut topics = BTreeMap::new();

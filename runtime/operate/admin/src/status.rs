@@ -24,7 +24,7 @@ use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
-use crate::problems::schedule::schedule_full;
+use crate::problems::schedule::{overdue_schedules, schedule_full};
 use crate::problems::{disk, drop_explained, duplicates, problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
@@ -129,6 +129,8 @@ impl Admin {
         let full = self.node.read_state(|state| state.full_schedules().clone()).await?;
         problems
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
+        let wall_ms = self.node.wall_ms();
+        problems.extend(self.node.read_state(move |it| overdue_schedules(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         sort(&mut problems);

@@ -99,6 +99,10 @@ impl Admin {
             self.node.run(Command::RemoveTopic { topic }).await?;
         } else if let Some(group) = reader {
             return Err(CommandError::Refused(Refused::TopicInUse { topic, group }).into());
+        } else if let Err(refused) =
+            self.node.read_state(move |it| it.check_no_schedule(topic)).await?
+        {
+            return Err(CommandError::Refused(refused.into()).into());
         }
         Ok(info)
     }

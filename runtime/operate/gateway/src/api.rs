@@ -40,6 +40,8 @@ pub(crate) mod publish;
 mod replies;
 pub(crate) mod reports;
 pub(crate) mod scheduled;
+
+pub(crate) mod schedules;
 pub(crate) mod schemas;
 pub(crate) mod services;
 pub(crate) mod state;

@@ -8,6 +8,7 @@ use tidings_api::{
     ClientRequest, HandlerRequest, LastResort, LeaseRequest, PlanRequest, RetryPolicyRequest,
     StartPosition,
 };
+use tidings_core::cron;
 use tidings_core::declaration::{Batching, Limit, TenantLimit};
 use tidings_core::retry::RetryPolicy;
 use tidings_node::http_consumers::{
@@ -16,6 +17,7 @@ use tidings_node::http_consumers::{
 use tidings_node::lifecycle::instance::Program;
 use tidings_node::service::{HandlerPolicy, OnMaxAttempts, headers};
 use tidings_types::credential::TopicPattern;
+use tidings_types::cron::{DeclaredSchedules, ScheduleRefused, Timing, ZONE_DEFAULT, tick_type};
 use tidings_types::effect::Refused;
 use tidings_types::event::is_word;
 use tidings_types::filter::ANY_TYPE;
@@ -49,7 +51,7 @@ pub(crate) fn consumer(
     if name.owner().is_some() {
         return Err(LeaseError::GroupOfService { group: name }.into());
     }
-    let (client, plan) = (client(body.client.as_ref(), (caller, user_agent))?, plan(body)?);
+    let (client, plan) = (client(body.client.as_ref(), (caller, user_agent))?, plan(&name, body)?);
     if plan.state_version.is_some() {
         name.timer_topic()
             .map_err(|error| wrong(format!("the group cannot have timers: {error}")))?;
@@ -122,7 +124,7 @@ fn client(
     })
 }
 
-fn plan(body: &LeaseRequest) -> Result<Plan, Problem> {
+fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
     let default = PlanRequest::default();
     let options = body.plan.as_ref().unwrap_or(&default);
     let workers = options.workers.map(|n| within("plan.workers", n, 1..=WORKERS_MAX as u64));
@@ -158,9 +160,27 @@ fn plan(body: &LeaseRequest) -> Result<Plan, Problem> {
         }),
         batching,
         state_version: options.state_version,
+        schedules: schedules(group, options)?,
     };
     check_names(&plan).and_then(|()| check_options(&plan))?;
     Ok(plan)
+}
+
+/// The leader checks the expressions when the client joins, so that not every lease has to.
+fn schedules(
+    group: &GroupName,
+    options: &PlanRequest,
+) -> Result<DeclaredSchedules, ScheduleRefused> {
+    let schedules = options.handlers.iter().filter_map(|it| it.schedule.as_ref()).map(|it| {
+        let zone = it.zone.as_deref().unwrap_or(ZONE_DEFAULT).to_owned();
+        (it.name.as_str(), Timing { expression: it.cron.clone(), zone })
+    });
+    let declared = cron::declared(group, schedules)?;
+    if options.broadcast && !declared.is_empty() {
+        Err(ScheduleRefused::Broadcast)
+    } else {
+        Ok(declared)
+    }
 }
 
 fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHandler>, Problem> {
@@ -178,7 +198,11 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
 }
 
 fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandler, Problem> {
-    if body.topic.is_none() != (body.kind.as_deref() == Some(TIMER_TYPE)) {
+    if body.schedule.is_some() && (body.topic.is_some() || body.kind.is_some()) {
+        return Err(wrong("the handler of a schedule has neither a topic nor a type"));
+    }
+    if body.schedule.is_none() && body.topic.is_none() != (body.kind.as_deref() == Some(TIMER_TYPE))
+    {
         return Err(wrong(format!("each handler has a topic, except the handler of {TIMER_TYPE}")));
     }
     let policy = HandlerPolicy {
@@ -191,7 +215,10 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         reacts: body.on_dead_letter,
         ..default
     };
-    let (topics, types) = (patterns(&body.topic)?, body.kind.iter().cloned().collect());
+    let (topics, types) = match &body.schedule {
+        Some(schedule) => ([TopicPattern::ticks()].into(), [tick_type(&schedule.name)].into()),
+        None => (patterns(&body.topic)?, body.kind.iter().cloned().collect()),
+    };
     Ok(PlannedHandler { topics, types, policy, is_batched: body.batch })
 }
 
@@ -215,10 +242,13 @@ fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<Retr
 fn patterns<'a>(
     topics: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeSet<TopicPattern>, Problem> {
-    topics
-        .into_iter()
-        .map(|it| it.parse().map_err(|error| wrong(format!("topics: {error}"))))
-        .collect()
+    let parse = |topic: &String| match topic.parse::<TopicPattern>() {
+        Ok(pattern) if pattern == TopicPattern::ticks() => {
+            Err(wrong("only a handler with a schedule gets ticks"))
+        }
+        parsed => parsed.map_err(|error| wrong(format!("topics: {error}"))),
+    };
+    topics.into_iter().map(parse).collect()
 }
 
 fn check_names(plan: &Plan) -> Result<(), Problem> {

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderName, Uri, header};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tidings_cloudevents::json as envelope;
-use tidings_types::name::{BadName, CredentialName, GroupName, TopicName};
+use tidings_types::name::{BadName, CredentialName, GroupName, ScheduleName, TopicName};
 use tidings_types::offset::EventPosition;
 
 use crate::error_codes::{self, ErrorCode};
@@ -52,6 +52,10 @@ pub(crate) fn topic(name: String) -> Result<TopicName, Problem> {
 
 pub(crate) fn group(name: String) -> Result<GroupName, Problem> {
     GroupName::new(name).map_err(|error| bad_name("group", &error))
+}
+
+pub(crate) fn schedule(name: String) -> Result<ScheduleName, Problem> {
+    ScheduleName::new(name).map_err(|error| bad_name("schedule", &error))
 }
 
 pub(crate) fn credential(name: String) -> Result<CredentialName, Problem> {

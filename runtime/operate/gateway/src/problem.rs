@@ -13,6 +13,7 @@ use tidings_core::error::PublishError;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_node::http_consumers::LeaseError;
 use tidings_schema::{InvalidSchema, Refusal};
+use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::Refused;
 use tidings_types::event::BadEvent;
 use tidings_types::retry::RetryClass;
@@ -176,8 +177,24 @@ impl From<&BadEvent> for Problem {
     }
 }
 
+impl From<ScheduleRefused> for Problem {
+    fn from(refused: ScheduleRefused) -> Self {
+        let code = match refused {
+            ScheduleRefused::Missing { .. } => error_codes::NOT_FOUND,
+            ScheduleRefused::Invalid { .. }
+            | ScheduleRefused::TooLarge { .. }
+            | ScheduleRefused::Broadcast => error_codes::WRONG_SHAPE,
+            _ => error_codes::COMMAND_REFUSED,
+        };
+        Self::new(code, refused.to_string())
+    }
+}
+
 impl From<&Refused> for Problem {
     fn from(error: &Refused) -> Self {
+        if let Refused::Cron(refused) = error {
+            return ScheduleRefused::clone(refused).into();
+        }
         if let &Refused::ShareExceeded(exceeded) = error {
             return exceeded.into();
         }

@@ -13,8 +13,8 @@ use tidings_api::{Endpoint, Permission};
 use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
-    groups, leases, probes, publish, reports, scheduled, schemas, services, state, test_mode,
-    topics,
+    groups, leases, probes, publish, reports, scheduled, schedules, schemas, services, state,
+    test_mode, topics,
 };
 use crate::error_codes;
 use crate::params::PathParams;
@@ -94,6 +94,11 @@ handlers! {
     RestartService: AnyNode, services::restart;
     ListInstances: AnyNode, cluster::instances;
     ListBridges: AnyNode, bridges::list;
+    ListSchedules: UpToDateNode, schedules::list;
+    ShowSchedule: UpToDateNode, schedules::show;
+    SetSchedule: UpToDateNode, schedules::set;
+    RemoveSchedule: Leader, schedules::remove;
+    RunSchedule: UpToDateNode, schedules::run;
     ListCredentials: UpToDateNode, credentials::list;
     CreateCredential: UpToDateNode, credentials::create;
     ShowCredential: UpToDateNode, credentials::show;

@@ -184,6 +184,11 @@ impl EventType {
     pub(crate) fn versions(self) -> impl Iterator<Item = Self> {
         std::iter::successors(Some(self), |newer| newer.upgrades.map(|previous| previous()))
     }
+
+    /// The same Rust type with another wire name.
+    pub(crate) const fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
+    }
 }
 
 /// Decodes content with the wire name `event_type`, which is the type `E` or a type that `E` upgrades.

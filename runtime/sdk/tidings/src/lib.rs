@@ -106,6 +106,8 @@ pub mod event;
 
 pub mod any_event;
 
+pub mod tick;
+
 #[doc(hidden)]
 pub mod schema_probe;
 

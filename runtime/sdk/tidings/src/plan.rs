@@ -7,6 +7,7 @@ use std::time::Duration;
 use tidings_core::declaration::{Batching, Declaration, TenantLimit};
 use tidings_node::service::{BoxFuture, HandlerPolicy, TaskSpec};
 use tidings_types::credential::TopicPattern;
+use tidings_types::cron::{DeclaredSchedules, Timing, ZONE_DEFAULT};
 use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::command::GroupStart;
@@ -24,6 +25,7 @@ use crate::planned_handler::{Plannable, PlannedHandler};
 use crate::postgres::Postgres;
 use crate::retry::Retry;
 use crate::run::{BatchFn, EachFn, ReactionFn, Runner, reaction_fn};
+use crate::tick::Tick;
 
 pub use tidings_core::supervision::{Restart, Strategy};
 pub use tidings_node::service::OnMaxAttempts;
@@ -44,6 +46,8 @@ pub struct Plan<S> {
     pub(crate) reactions: Vec<(&'static str, Box<ReactionFn<S>>)>,
     /// The first option of a handler that was set before any handler.
     pub(crate) early_option: Option<&'static str>,
+    /// Whether a zone follows a handler without a schedule.
+    pub(crate) has_stray_zone: bool,
     pub(crate) hooks: Vec<HookFn>,
     pub(crate) propagated: Vec<&'static str>,
     pub(crate) ignored: Vec<&'static str>,
@@ -83,6 +87,7 @@ impl<S> Plan<S> {
             handlers: Vec::new(),
             reactions: Vec::new(),
             early_option: None,
+            has_stray_zone: false,
             hooks: Vec::new(),
             propagated: Vec::new(),
             ignored: Vec::new(),
@@ -240,6 +245,58 @@ impl<S> Plan<S> {
         handler: impl Method<A> + Plannable<S, A, Event = AnyEvent>,
     ) -> Self {
         self.on_in(topics, handler)
+    }
+
+    /// Declares a cron schedule, and adds the handler of its [`Tick`]. Each tick goes to one process of the service.
+    /// The handler has the options of [`on`](Self::on), including its timeout of 30 s.
+    ///
+    /// ```
+    /// # use tidings::prelude::*;
+    /// struct Catalog;
+    ///
+    /// impl Service for Catalog {
+    ///     const GROUP: &'static str = "catalog";
+    ///
+    ///     fn plan(plan: Plan<Self>) -> Plan<Self> {
+    ///         plan.cron("nightly", "0 2 * * *", Self::nightly).zone("Europe/Berlin")
+    ///     }
+    /// }
+    ///
+    /// impl Catalog {
+    ///     async fn nightly(&mut self, tick: Tick, _: &mut Cx) -> Handled {
+    ///         println!("the report of {}", tick.due_local());
+    ///         Ok(())
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// `name` has lower-case letters, digits, `_` and `-`. `expression` has the fields minute, hour, day, month and
+    /// weekday. A mistake is a [`PlanError::Schedule`](crate::service::PlanError::Schedule).
+    ///
+    /// A restart changes nothing. The next tick waits until the last one is handled, and then one tick stands for all
+    /// missed times. A schedule changes or ends when no running version of the service declares it as it is.
+    #[must_use]
+    pub fn cron<A>(
+        mut self,
+        name: &'static str,
+        expression: &str,
+        handler: impl Method<A> + Plannable<S, A, Event = Tick>,
+    ) -> Self {
+        let timing = Timing { expression: expression.to_owned(), zone: ZONE_DEFAULT.to_owned() };
+        self.handlers.push(handler.planned().for_schedule(name, timing));
+        self
+    }
+
+    /// The time zone of the preceding [`cron`](Self::cron), such as `Europe/Berlin`. Default: UTC.
+    ///
+    /// When the clocks change, a fixed time comes once in a repeated hour, and at the end of a skipped hour.
+    #[must_use]
+    pub fn zone(mut self, zone: &str) -> Self {
+        match self.handlers.last_mut().and_then(|planned| planned.schedule.as_mut()) {
+            Some((_, timing)) => zone.clone_into(&mut timing.zone),
+            None => self.has_stray_zone = true,
+        }
+        self
     }
 
     /// Timeout of each call of the preceding handler. Default: 30 s. When it expires, the call is
@@ -541,6 +598,8 @@ impl<S> Plan<S> {
             batching: self.batching.unwrap_or_default(),
             limit: Limit::strictest(self.limits.iter().copied()),
             tenant_limit,
+            // They are added once they are checked.
+            schedules: DeclaredSchedules::new(),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use tidings_node::service::HandlerPolicy;
 use tidings_types::credential::TopicPattern;
+use tidings_types::cron::{Timing, tick_type};
 use tidings_types::limits::GROUP_TYPES_MAX;
 
 use crate::event::{Event, EventType};
@@ -9,6 +10,7 @@ use crate::handler::{Handler, StatefulHandler};
 use crate::run::{Runnable, Runner};
 use crate::run_stateful;
 use crate::state::Stateful;
+use crate::tick::Tick;
 
 /// An event type and its handler.
 pub struct PlannedHandler<S> {
@@ -18,19 +20,39 @@ pub struct PlannedHandler<S> {
     pub(crate) runner: Runner<S>,
     /// Whether it takes the state of its event's key.
     pub(crate) is_stateful: bool,
+    /// The name and the timing of the schedule whose ticks it gets.
+    pub(crate) schedule: Option<(&'static str, Timing)>,
 }
 
 impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
         let (policy, runner) = (HandlerPolicy::default(), run_stateful::expiry_runner());
-        Self { versions: vec![EventType::of_expiry()], policy, runner, is_stateful: true }
+        Self {
+            versions: vec![EventType::of_expiry()],
+            policy,
+            runner,
+            is_stateful: true,
+            schedule: None,
+        }
     }
 
     fn of<E: Event>(runner: Runner<S>, is_stateful: bool) -> Self {
         // The check of the plan finds a cycle, as a type that is named twice.
         let versions = EventType::of::<E>().versions().take(GROUP_TYPES_MAX + 1).collect();
-        Self { versions, policy: default_policy(), runner, is_stateful }
+        Self { versions, policy: default_policy(), runner, is_stateful, schedule: None }
+    }
+
+    /// Makes a handler of ticks the handler of one schedule.
+    pub(crate) fn for_schedule(self, name: &'static str, timing: Timing) -> Self {
+        // Wire names are static, and a plan is built once for each start of a node.
+        let ticks = EventType::of::<Tick>().named(tick_type(name).leak());
+        Self { versions: vec![ticks], schedule: Some((name, timing)), ..self }
+    }
+
+    /// The type of the reaction to its dead letters. One reaction serves all schedules.
+    pub(crate) fn reaction_kind(&self) -> &'static str {
+        if self.schedule.is_some() { Tick::TYPE } else { self.kind() }
     }
 
     /// The wire name of the newest version.

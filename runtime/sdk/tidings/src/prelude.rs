@@ -25,4 +25,5 @@ pub use crate::query::StateError;
 pub use crate::retry::Retry;
 pub use crate::service::Service;
 pub use crate::state::{Stateful, Timer};
+pub use crate::tick::Tick;
 pub use crate::units::Units;

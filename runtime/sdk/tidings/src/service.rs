@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
-use tidings_core::declaration::Batching;
+use tidings_core::cron;
+use tidings_core::declaration::{Batching, Declaration};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{
     BoxFuture, Handler, HandlerPolicy, NewHandler, OnMaxAttempts, PolicyLookup, ServiceSpec,
     TaskSpec, WorkerEvents,
 };
 use tidings_types::credential::TopicPattern;
+use tidings_types::cron::{DeclaredSchedules, ScheduleRefused};
 use tidings_types::filter::ANY_TYPE;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::limits::{
@@ -22,10 +24,12 @@ use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 use tidings_types::timer::TIMER_TYPE;
 
 use crate::context::{Probes, ServiceContext};
+use crate::event::Event;
 use crate::failure::{Failure, FinalError};
 use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
 use crate::planned_handler::{PlannedHandler, default_policy};
+use crate::tick::Tick;
 use crate::worker_context::WorkerContext;
 use tidings_node::service::headers;
 
@@ -280,6 +284,22 @@ pub enum PlanError {
         /// Name of the group.
         group: &'static str,
     },
+    /// A schedule has an invalid name, expression or zone, or the service cannot have it.
+    #[error("group {group}: {reason}")]
+    Schedule {
+        /// Name of the group.
+        group: &'static str,
+        /// The mistake, with a correction if one is known.
+        reason: ScheduleRefused,
+    },
+    /// The plan has a zone or a handler of ticks without a schedule.
+    #[error(
+        "group {group}: a zone and a handler of `Tick` need a schedule: `.cron(name, expression, handler).zone(…)`"
+    )]
+    NoSchedule {
+        /// Name of the group.
+        group: &'static str,
+    },
 }
 
 impl PlanError {
@@ -301,7 +321,10 @@ where
     let mut plan = S::plan(Plan::new());
     let group = S::GROUP;
     let name = GroupName::new(group).map_err(|source| PlanError::Group { group, source })?;
+    let schedules =
+        schedules(&plan, &name).map_err(|reason| PlanError::Schedule { group, reason })?;
     let mut topics = topics_of::<S>(&plan)?;
+    topics.extend(name.tick_topic().ok().filter(|_| !schedules.is_empty()));
     check_state(&plan)?;
     #[cfg(feature = "postgres")]
     check_database(&plan)?;
@@ -329,7 +352,7 @@ where
         schemas: schemas(&plan, &name),
         group: name,
         topics,
-        declaration: plan.declaration(),
+        declaration: Declaration { schedules, ..plan.declaration() },
         start: plan.start,
         is_broadcast: plan.is_broadcast,
         workers: plan.workers,
@@ -355,6 +378,12 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     if let Some(option) = plan.early_option {
         return Err(PlanError::OptionWithoutHandler { group, option });
     }
+    let lacks_schedule = |it: &PlannedHandler<S>| {
+        it.schedule.is_none() && it.types().any(|(topic, _)| topic == Tick::TOPIC)
+    };
+    if plan.has_stray_zone || plan.handlers.iter().any(lacks_schedule) {
+        return Err(PlanError::NoSchedule { group });
+    }
     if 1 < plan.hooks.len() {
         return Err(PlanError::TwoHooks { group });
     }
@@ -365,11 +394,24 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
         if plan.reactions.iter().take(idx).any(|(earlier, _)| *earlier == event_type) {
             return Err(PlanError::Twice { group, event_type });
         }
-        if !plan.handlers.iter().any(|planned| planned.kind() == event_type) {
+        if !plan.handlers.iter().any(|planned| planned.reaction_kind() == event_type) {
             return Err(PlanError::ReactionWithoutHandler { group, event_type });
         }
     }
     Ok(())
+}
+
+fn schedules<S>(plan: &Plan<S>, group: &GroupName) -> Result<DeclaredSchedules, ScheduleRefused> {
+    let declared =
+        cron::declared(group, plan.handlers.iter().filter_map(|it| it.schedule.clone()))?;
+    for (name, timing) in &declared {
+        cron::parse_named(name, timing)?;
+    }
+    if plan.is_broadcast && !declared.is_empty() {
+        Err(ScheduleRefused::Broadcast)
+    } else {
+        Ok(declared)
+    }
 }
 
 fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
@@ -461,7 +503,7 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     }
 }
 
-/// The topics of the handlers, without patterns and the timer topic.
+/// The topics of the handlers, without patterns and internal topics.
 fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let group = S::GROUP;
     let parse = |topic: &'static str| {
@@ -474,9 +516,9 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
         if namesakes.any(|it| it.topic == version.topic || it.id != version.id) {
             return Err(PlanError::Twice { group, event_type: version.name });
         }
-        let name = parse(version.topic)?
-            .name()
-            .filter(|it| version.name != TIMER_TYPE && !topics.contains(it));
+        let name = parse(version.topic)?.name().filter(|it| {
+            version.name != TIMER_TYPE && version.topic != Tick::TOPIC && !topics.contains(it)
+        });
         topics.extend(name);
     }
     plan.ignored_in.iter().try_for_each(|&(topic, _)| parse(topic).map(drop))?;
@@ -595,7 +637,8 @@ impl<S: Service> ServiceHandler<S> {
         given_up: (Delivery, Arc<FinalError>),
     ) -> DeliveryResult {
         let topic = self.worker_context.topic(given_up.0.topic, events);
-        let handled = self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.kind());
+        let handled =
+            self.plan.handler(&topic, given_up.0.event.kind()).map(|(_, it)| it.reaction_kind());
         match self.plan.reactions.iter().find(|&&(kind, _)| handled == Some(kind)) {
             Some((_, run)) => {
                 run(&mut self.service, &mut self.worker_context, events, given_up).await

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use tidings_log::DiskSpace;
+use tidings_types::cron::ScheduleChange;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::Acks;
 use tidings_types::layout::command::Command;
@@ -78,12 +79,15 @@ fn need_of(command: &Command) -> Need {
         | Command::EditDeadLetter { .. }
         | Command::Redrive { .. } => Need::Growth,
         Command::RemoveScheduled { released, .. } if !released.is_empty() => Need::Delivery,
-        Command::FireTimers { .. } => Need::Delivery,
+        Command::FireTimers { .. } | Command::ChangeCron(ScheduleChange::Tick { .. }) => {
+            Need::Delivery
+        }
         Command::Checkpoint
         | Command::Trim { .. }
         | Command::Purge { .. }
         | Command::SetRetention { .. }
         | Command::RemoveTopic { .. }
+        | Command::ChangeCron(ScheduleChange::Remove { .. })
         | Command::RemoveScheduled { .. }
         | Command::ChangeCredential { .. }
         | Command::SetPaused { .. }

@@ -5,6 +5,8 @@
 
 mod command;
 
+mod cron;
+
 mod dead_letters;
 
 mod instances;

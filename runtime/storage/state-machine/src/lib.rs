@@ -46,6 +46,8 @@ mod request_table;
 
 mod schedule;
 
+mod cron;
+
 mod totals;
 
 mod losses;
@@ -119,9 +121,13 @@ mod disk_usage_test;
 mod shares_test;
 
 #[cfg(test)]
+mod cron_test;
+
+#[cfg(test)]
 mod patterns_test;
 
 pub use checkpoint::DecodeError;
+pub use cron::{CronSchedule, LastTick};
 pub use instances::{Credentials, Instance};
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;

@@ -529,6 +529,9 @@ impl Model {
             | Command::CloseInstance { .. } => {
                 unreachable!("the model has no instances; `instances_test.rs` covers them")
             }
+            Command::RequestCron(_) | Command::ChangeCron(_) => {
+                unreachable!("the model has no cron schedules; `cron_test.rs` covers them")
+            }
             Command::FireTimers { .. } | Command::ResetState { .. } => {
                 unreachable!("the model has no stateful groups; `keyed_state_test.rs` covers them")
             }

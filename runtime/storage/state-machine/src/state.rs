@@ -14,6 +14,7 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::ancestry::Ancestry;
+use crate::cron::CronTable;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::losses::{LossRecord, Losses};
@@ -53,6 +54,7 @@ pub struct StateMachine {
     /// Bytes of all entries ever applied.
     pub(crate) log_bytes: u64,
     pub(crate) schedule: Schedule,
+    pub(crate) cron: CronTable,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) instances: Arc<BTreeMap<NodeId, Instance>>,
     pub(crate) schemas: Schemas,

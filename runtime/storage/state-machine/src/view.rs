@@ -1,20 +1,23 @@
 //! Read-only views of the state for operators: topics, groups and single events.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::credential::Credential;
+use tidings_types::cron::ScheduleRefused;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
-use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 use tidings_types::schema::{TopicReader, TopicTypes};
 
+use crate::cron::CronSchedule;
 use crate::group::Group;
 use crate::instances::{Credentials, Instance};
 use crate::state::StateMachine;
@@ -275,6 +278,31 @@ impl StateMachine {
     /// Whether a stateful group has ever emitted an event that it handles itself.
     pub fn handles_own_events(&self, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|found| found.handles_own_events)
+    }
+
+    pub fn cron_schedules(&self) -> &BTreeMap<ScheduleName, CronSchedule> {
+        self.cron.all()
+    }
+
+    /// # Errors
+    /// If there is no schedule with this name.
+    pub fn cron_schedule(&self, name: &ScheduleName) -> Result<&CronSchedule, ScheduleRefused> {
+        self.cron.all().get(name).ok_or_else(|| ScheduleRefused::Missing { name: name.clone() })
+    }
+
+    /// Whether the group of a schedule has not settled its last tick. The next tick waits for that, so that ticks do
+    /// not pile up for a service that is slow or down.
+    pub fn awaits_last_tick(&self, schedule: &CronSchedule) -> bool {
+        schedule.definition.group.zip(schedule.last).is_some_and(|(group, last)| {
+            self.n_settled(group, last.topic, last.offset..last.offset.next()) == Some(0)
+        })
+    }
+
+    /// # Errors
+    /// If a cron schedule publishes to the topic.
+    pub fn check_no_schedule(&self, topic: TopicId) -> Result<(), ScheduleRefused> {
+        let found = self.cron.all().iter().find(|(_, it)| it.definition.topic == topic);
+        found.map_or(Ok(()), |(name, _)| Err(ScheduleRefused::NeedsTopic { name: name.clone() }))
     }
 
     /// Whether the timers of a group fire to this topic.

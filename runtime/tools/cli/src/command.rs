@@ -63,6 +63,8 @@ mod restore;
 
 mod scale;
 
+mod schedule;
+
 mod scheduled;
 
 mod schema_check;
@@ -204,7 +206,10 @@ pub(crate) enum Command {
     /// State and timers of the keys of a stateful service: get, list, set, remove
     #[command(subcommand)]
     State(state::Command),
-    /// Events that are published later: list, cancel
+    /// Cron schedules: list, show, set, run now, remove
+    #[command(subcommand)]
+    Schedule(schedule::Command),
+    /// Single events that are published later: list, cancel
     #[command(subcommand)]
     Scheduled(scheduled::Command),
     Backup(backup::Args),
@@ -268,6 +273,7 @@ impl Command {
             Self::Webhook(command) => webhook::run(context, command),
             Self::Dead(command) => wait_for(dead::run(context, command)),
             Self::State(command) => wait_for(state::run(context, command)),
+            Self::Schedule(command) => wait_for(schedule::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
             Self::Backup(args) => backup::run(context, args),
             Self::Restore(args) => restore::run(context, args),

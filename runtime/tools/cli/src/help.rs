@@ -5,7 +5,7 @@ use clap::Command;
 /// The heading and the commands of each section. Their descriptions come from their definitions.
 const SECTIONS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "serve", "status"]),
-    ("Publish and read events", &["publish", "tail", "consume", "event", "scheduled"]),
+    ("Publish and read events", &["publish", "tail", "consume", "event", "schedule", "scheduled"]),
     ("Manage topics", &["topic", "schema", "asyncapi"]),
     ("Connect other systems", &["bridge", "webhook", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),

@@ -3,6 +3,7 @@
 use thiserror::Error;
 
 use crate::credential::{Forbidden, TopicPattern};
+use crate::cron::ScheduleRefused;
 use crate::disk_share::{DiskShares, Holder};
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
@@ -212,6 +213,8 @@ pub enum Refused {
     SourceMoved { position: u64 },
     #[error("limit of {SOURCES_MAX} sources reached")]
     TooManySources,
+    #[error(transparent)]
+    Cron(Box<ScheduleRefused>),
 }
 
 impl DiskShares {
@@ -230,6 +233,12 @@ impl DiskShares {
 impl From<Forbidden> for Refused {
     fn from(forbidden: Forbidden) -> Self {
         Self::Forbidden(Box::new(forbidden))
+    }
+}
+
+impl From<ScheduleRefused> for Refused {
+    fn from(refused: ScheduleRefused) -> Self {
+        Self::Cron(Box::new(refused))
     }
 }
 
@@ -270,6 +279,7 @@ impl Refused {
             | Self::TooManyPermissions
             | Self::InstanceClosed
             | Self::Forbidden(_)
+            | Self::Cron(_)
             | Self::HistoryPurged { .. }
             | Self::NotOnlyPayload
             | Self::DeadLetterTooLarge { .. }

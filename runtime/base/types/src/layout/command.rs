@@ -11,6 +11,7 @@ use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
+use crate::cron::{ScheduleChange, ScheduleRequest};
 use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
@@ -261,6 +262,10 @@ pub enum Command {
         /// the end of the command.
         sections: Vec<Bytes>,
     },
+    /// Asks the leader to set or run a cron schedule. It never reaches the log.
+    RequestCron(Box<ScheduleRequest>),
+    /// Stores or removes cron schedules, or appends a tick.
+    ChangeCron(ScheduleChange),
 }
 
 /// A change to one credential. The order is persisted.
@@ -354,6 +359,18 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// A records section with only this event.
     pub records: Vec<u8>,
+}
+
+impl From<ScheduleRequest> for Command {
+    fn from(request: ScheduleRequest) -> Self {
+        Self::RequestCron(Box::new(request))
+    }
+}
+
+impl From<ScheduleChange> for Command {
+    fn from(change: ScheduleChange) -> Self {
+        Self::ChangeCron(change)
+    }
 }
 
 impl Command {

@@ -400,6 +400,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::OnBehalfOf { .. } => 36,
         Command::CountPublished { .. } => 37,
         Command::AppendFromSource { .. } => 38,
+        Command::RequestCron(_) => 39,
+        Command::ChangeCron(_) => 40,
     }
 }
 

@@ -1,12 +1,14 @@
 //! The messages that an instance with a valid credential must not get through.
 
 use tidings_types::credential::{Credential, Verifier};
+use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{InstanceNonce, Sequence, Token, TopicId, WorkerId};
 use tidings_types::layout::command::CredentialChange;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{CAUSE, SOURCE};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
+use tidings_types::name::ScheduleName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::schema::RegisteredSchema;
 
@@ -416,4 +418,22 @@ fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
         Some(Forbidden::Command.into()),
         "it could name any credential"
     );
+}
+
+#[test]
+fn an_instance_may_only_declare_the_schedules_of_its_own_group() {
+    let (cluster, name) = (Cluster::new(), ScheduleName::new("billing.nightly").unwrap());
+    let declare = |group| {
+        cluster.run(ScheduleRequest::Declare { group, schedules: DeclaredSchedules::new() }.into())
+    };
+    let read = |topic| cluster.run(create_group("billing", topic, GroupStart::Earliest));
+    assert_eq!((declare(OWN), read("tidings.schedules.billing")), (None, None));
+    for refusal in [
+        declare(FOREIGN),
+        read("tidings.schedules.audit"),
+        cluster.run(ScheduleRequest::Run { name: name.clone() }.into()),
+        cluster.run(ScheduleChange::Remove { name }.into()),
+    ] {
+        assert!(matches!(refusal, Some(Refused::Forbidden(_))), "{refusal:?}");
+    }
 }

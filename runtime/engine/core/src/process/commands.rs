@@ -67,6 +67,7 @@ impl<R> Process<R> {
             Command::CancelScheduled { topic, id, key } => {
                 self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
             }
+            Command::RequestCron(request) => self.request_cron(now, (token, *request), out),
             Command::CountPublished { credential, n_events } => {
                 let result = match self.count_published(now, &credential, (n_events, None), out) {
                     Ok(()) => Ok(CommandReply::Done),
@@ -174,6 +175,7 @@ impl<R> Process<R> {
             },
             Requester::CrashReport => self.crash_report_replied(now, &result, out),
             Requester::Releaser => self.scheduled_removed(now, result, out),
+            Requester::Ticker => self.ticker.replied(),
             Requester::PeerCommand(to, id) => {
                 out.push(Output::Send { to, message: Message::CommandReply { id, result } });
             }

@@ -21,7 +21,7 @@ pub struct NextWork {
 }
 
 impl<R> Process<R> {
-    /// The next timer, retry, scheduled event or other work. Heartbeats and periodic checks do not count.
+    /// The next timer, retry, tick, scheduled event or other work. Heartbeats and periodic checks do not count.
     pub fn next_work(&self, now: StepTime) -> Option<NextWork> {
         let replica = self.replica()?;
         let status = replica.status();
@@ -32,7 +32,13 @@ impl<R> Process<R> {
             || self.producer.wake_at().or(self.sender.send_at()).is_some()
             || !self.releaser.is_idle();
         let scheduled_ms = self.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
-        let of_log = if is_busy { Some(0) } else { scheduled_ms };
+        let of_ticker =
+            self.ticker.idle_time((now.mono, now.wall_ms), replica.state(), &self.dispatcher);
+        let of_log = if is_busy {
+            Some(0)
+        } else {
+            scheduled_ms.into_iter().chain(of_ticker.map(millis)).min()
+        };
 
         let cluster_ms = replica.cluster_ms(now);
         let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };

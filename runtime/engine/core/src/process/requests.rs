@@ -23,6 +23,8 @@ pub(crate) enum Requester<R> {
     CrashReport,
     /// This process, to remove scheduled events.
     Releaser,
+    /// This process, to append a tick or to change a cron schedule.
+    Ticker,
     /// Another process, which gave the command this token.
     PeerCommand(NodeId, Token),
     /// Another process, which gave the batch this token.

@@ -1,18 +1,20 @@
-//! Runs the releaser while this process leads: starts its reads, proposes its commands, and replies for it.
+//! Runs the releaser and the ticker while this process leads: starts reads, proposes their commands, and replies.
 
 use std::time::Duration;
 
 use tidings_log::DiskSpace;
 use tidings_replica::StepTime;
+use tidings_types::cron::ScheduleRequest;
+use tidings_types::effect::CommandReply;
 use tidings_types::id::Token;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{SCHEDULED_STEP_BYTES, TICK};
 
-use crate::message::CommandResult;
+use crate::message::{CommandFailure, CommandResult};
 use crate::output::Output;
-use crate::process::Process;
 use crate::process::leader::Leader;
 use crate::process::requests::Requester;
+use crate::process::{Process, ticker};
 use crate::task::Task;
 use crate::task::scheduled::{Found, ScheduledId};
 
@@ -77,6 +79,34 @@ impl<R> Process<R> {
         let Some(replica) = self.replica.as_deref() else { return };
         for (token, result) in self.releaser.replied(now.mono, result, replica.state()) {
             self.reply(now, token, result, out);
+        }
+    }
+
+    /// Proposes the ticks that are due. Like scheduled events, they wait while the disk is full.
+    pub(super) fn run_ticker(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
+        let leads = self.leader() == Leader::This;
+        let Some(replica) = self.replica.as_deref().filter(|_| leads) else { return };
+        if self.is_stopping || replica.reader().space() != DiskSpace::Available {
+            return;
+        }
+        for command in self.ticker.start((now.mono, now.wall_ms), replica.state(), &self.dispatcher)
+        {
+            self.send_command(now, command, Requester::Ticker, out);
+        }
+    }
+
+    /// Takes a request about a cron schedule, and proposes it with its times.
+    pub(super) fn request_cron(
+        &mut self,
+        now: StepTime,
+        (token, request): (Token, ScheduleRequest),
+        out: &mut Vec<Output<R>>,
+    ) {
+        let state = self.replica().expect("a leader has a replica").state();
+        match ticker::plan(request, now.wall_ms, state) {
+            Ok(Some(change)) => self.take_command(now, (token, change.into()), out),
+            Ok(None) => self.reply(now, token, Ok(CommandReply::Done), out),
+            Err(refused) => self.reply(now, token, Err(CommandFailure::Refused(refused)), out),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_core::{Input, member};
 use tidings_state_machine::StateMachine;
+use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::command::Command;
@@ -73,6 +74,9 @@ pub(super) async fn join(
     node.catch_up().await?;
     plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
     check_patterns(node, consumer)?;
+    if node.topic_store().is_some() && !plan.schedules.is_empty() {
+        return Err(CommandError::Refused(ScheduleRefused::WithBroker.into()).into());
+    }
     let CommandReply::Group(group) = instance.commands.run(plan.create_group(name)).await? else {
         return Err(CommandError::Unknown.into());
     };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_types::credential::TopicPattern;
+use tidings_types::cron::DeclaredSchedules;
 use tidings_types::event::kind_without_version;
 use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::command::{Command, DeadReason, DeclaredTypes, GroupStart};
@@ -31,6 +32,8 @@ pub struct Plan {
     pub batching: Batching,
     /// `None` unless the service is stateful.
     pub state_version: Option<u32>,
+    /// Each has a handler with the pattern [`TopicPattern::ticks`].
+    pub schedules: DeclaredSchedules,
 }
 
 /// A handler takes each of its types from each of its topics.
@@ -50,13 +53,15 @@ impl Plan {
 
     /// The topics that it names without a pattern.
     pub(super) fn named_topics(&self) -> BTreeSet<TopicName> {
-        self.handlers.iter().flat_map(|it| &it.topics).filter_map(TopicPattern::name).collect()
+        let topics = self.handlers.iter().flat_map(|it| &it.topics);
+        topics.filter(|&it| *it != TopicPattern::ticks()).filter_map(TopicPattern::name).collect()
     }
 
     /// The command that creates the group, or adds the topics and types of this plan to it.
     pub(super) fn create_group(&self, name: &GroupName) -> Command {
         let timers = self.state_version.and_then(|_| name.timer_topic().ok());
-        let topics = self.named_topics().into_iter().chain(timers).collect();
+        let ticks = name.tick_topic().ok().filter(|_| !self.schedules.is_empty());
+        let topics = self.named_topics().into_iter().chain(timers).chain(ticks).collect();
         let types = DeclaredTypes::Add(self.filters());
         Command::CreateGroup { name: name.clone(), topics, start: self.start, types }
     }
@@ -70,6 +75,7 @@ impl Plan {
             batching: self.batching,
             limit: self.limit,
             tenant_limit: self.tenant_limit,
+            schedules: self.schedules.clone(),
         }
     }
 
@@ -82,7 +88,10 @@ impl Plan {
         topic: &TopicName,
         kind: &str,
     ) -> Result<&PlannedHandler, DeliveryResult> {
-        let reads = |handler: &&PlannedHandler| handler.topics.iter().any(|it| it.matches(topic));
+        let matches = |it: &TopicPattern| {
+            it.matches(topic) || (it.is_internal() && it.includes(topic.as_str()))
+        };
+        let reads = |handler: &&PlannedHandler| handler.topics.iter().any(matches);
         let mut of_type = self.handlers.iter().filter(|handler| handler.types.contains(kind));
         // No publisher can forge a timer, because internal topics are closed.
         let takes =

@@ -33,6 +33,7 @@ use tidings_replica::{
 };
 use tidings_resources::descriptors;
 use tidings_state_machine::StateMachine;
+use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{
@@ -209,6 +210,9 @@ pub enum StartError {
          copy the broker's topics with a bridge"
     )]
     StatefulWithBroker { group: String },
+    /// With a broker each process has its own log, and would get its own ticks.
+    #[error("service {group}: {}", ScheduleRefused::WithBroker)]
+    ScheduleWithBroker { group: String },
 }
 
 fn with_members(others: &[NodeId]) -> String {
@@ -554,6 +558,9 @@ fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), 
     let Some(store) = options.store.as_deref() else { return Ok(()) };
     if let Some(topic) = stored_here(store, state) {
         return Err(StartError::StoredHere { topic: topic.into() });
+    }
+    if let Some(service) = options.services.iter().find(|it| !it.declaration.schedules.is_empty()) {
+        return Err(StartError::ScheduleWithBroker { group: service.group.to_string() });
     }
     match options.services.iter().find(|service| service.declaration.is_stateful()) {
         Some(service) => Err(StartError::StatefulWithBroker { group: service.group.to_string() }),

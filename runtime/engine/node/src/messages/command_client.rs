@@ -4,6 +4,7 @@ use ractor::{ActorRef, RpcReplyPort};
 use tidings_core::declaration::Declaration;
 use tidings_core::{Input, Process};
 use tidings_replica::Replica;
+use tidings_types::cron::ScheduleRequest;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 
@@ -23,12 +24,17 @@ impl CommandClient {
         self.submit(|reply| Input::Command { command, reply }).await
     }
 
-    /// Makes this process a member of a group, with the event types and limits of its service.
+    /// Makes this process a member of a group, with the event types, limits and schedules of its service.
     pub(crate) async fn join_group(
         &self,
         group: GroupId,
         declaration: Declaration,
     ) -> CommandResult {
+        // The leader would also learn them from the declaration, but could not tell the service of a refusal.
+        if !declaration.schedules.is_empty() {
+            let schedules = declaration.schedules.clone();
+            self.run(ScheduleRequest::Declare { group, schedules }.into()).await?;
+        }
         self.submit(|reply| Input::JoinGroup { group, declaration, reply }).await
     }
 

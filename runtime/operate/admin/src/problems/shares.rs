@@ -14,6 +14,7 @@ pub(crate) fn share_exceeded(
         Share::Groups | Share::Subscriptions | Share::EventTypes => {
             ("Look for groups and event types that it no longer needs.", "group")
         }
+        Share::Schedules => ("Look for schedules that it no longer needs.", "schedule"),
         Share::SchemaBytes | Share::CompiledSchemaBytes => {
             ("Look for schemas that it no longer needs.", "schema")
         }

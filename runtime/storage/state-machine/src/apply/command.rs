@@ -19,7 +19,7 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, apply_reaction, dead_letters, keyed_state, losses, patterns, purge,
+    apply_dead_letter, apply_reaction, cron, dead_letters, keyed_state, losses, patterns, purge,
     scheduled, sources,
 };
 use crate::group::{Group, group_mut};
@@ -157,6 +157,9 @@ fn execute(
         }
         // The leader answers it without the log.
         Command::CountPublished { .. } => Err(Refused::Malformed),
+        // The leader proposes a `ChangeCron` instead.
+        Command::RequestCron(_) => Err(Refused::Malformed),
+        Command::ChangeCron(change) => cron::change(state, change, (at, body), effects),
         Command::OpenInstance { credential, nonce, host } => {
             state.open_instance(credential, nonce, host)
         }
@@ -266,7 +269,7 @@ fn create_group(
     types: &DeclaredTypes,
     effects: &mut Vec<Effect>,
 ) -> Result<GroupId, Refused> {
-    topics.iter().filter(|it| !name.is_timer_topic(it)).try_for_each(Forbidden::check_public)?;
+    topics.iter().filter(|it| !name.is_own_topic(it)).try_for_each(Forbidden::check_public)?;
     let known = state.group_ids.get(&name).copied();
     let is_stateful = topics.iter().any(|topic| name.is_timer_topic(topic));
     match known.and_then(|group| state.groups.get(&group)).map(|found| found.state.is_some()) {
@@ -440,7 +443,7 @@ fn filters_after(
     Ok(filters)
 }
 
-fn forget_type(
+pub(super) fn forget_type(
     state: &mut StateMachine,
     group: GroupId,
     forgotten: &EventFilters,
@@ -563,7 +566,11 @@ const LENGTH_BYTES: usize = 8;
 
 /// The records sections at the end of a command that starts at `at`, each with its own start. They
 /// share the memory of the command.
-fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<(u32, Bytes)> {
+pub(super) fn last_sections(
+    at: u32,
+    body: &Bytes,
+    sections: &[impl AsRef<[u8]>],
+) -> Vec<(u32, Bytes)> {
     let lengths = sections.iter().map(|section| section.as_ref().len());
     let mut start = body.len() - lengths.clone().map(|len| LENGTH_BYTES + len).sum::<usize>();
     let place = |len: usize| {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
-use tidings_types::name::service_of;
+use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::Retention;
 use tidings_types::schema::SchemaOwner;
@@ -67,6 +67,7 @@ pub(super) fn remove_group(
         return Err(Refused::GroupInUse { group });
     }
     let owner = SchemaOwner::of_group(&found.name);
+    let tick_topic = found.name.tick_topic().ok().and_then(|name| state.topics.id(&name));
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
     Arc::make_mut(&mut state.group_ids).retain(|_, id| *id != group);
     if state.group_ids.keys().all(|name| service_of(name.as_str()).0 != owner.name()) {
@@ -80,8 +81,11 @@ pub(super) fn remove_group(
     let table = Table::DeadLetters(group);
     effects.push(Effect::Write(StoreWrite::DeleteRange { table, keys: KeyRange::ALL }));
     effects.push(Effect::GroupRemoved { group });
-    if let Some(topic) = timer_topic {
+    if timer_topic.is_some() {
         delete_state(group, effects);
+    }
+    state.cron.remove_group(group);
+    for topic in timer_topic.into_iter().chain(tick_topic) {
         // The topic stays if another group reads it.
         let _ = remove_topic(state, topic, effects);
     }
@@ -93,6 +97,9 @@ pub(super) fn unsubscribe(
     (group, topic): (GroupId, TopicId),
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
+    if state.topic_name(topic).is_some_and(TopicName::is_internal) {
+        state.check_no_schedule(topic)?;
+    }
     if let Some(pattern) = state.pattern_for(group, topic) {
         return Err(Refused::MatchesPattern { pattern });
     }
@@ -126,6 +133,7 @@ pub(super) fn remove_topic(
     if let Some(group) = state.group_that_needs(topic) {
         return Err(Refused::TopicInUse { topic, group });
     }
+    state.check_no_schedule(topic)?;
     if !state.topics.remove(topic) {
         return Err(Refused::NoSuchTopic { topic });
     }

@@ -1,0 +1,66 @@
+//! Named cron schedules.
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+/// A cron schedule, which publishes an event, its *tick*, at each due time.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScheduleInfo {
+    /// `GROUP.NAME` for the schedule of a service.
+    pub name: String,
+    /// Such as `0 2 * * *`.
+    pub cron: String,
+    /// The expression in English.
+    pub description: String,
+    pub zone: String,
+    /// The group whose service declares it. `None` for the schedule of an operator.
+    pub group: Option<String>,
+    pub topic: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub key: String,
+    /// `None` if each tick has the data `name`, `due` and `due_ms`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
+    pub data: Option<Box<RawValue>>,
+    /// `scheduled`, or why a due tick is not published: `waiting` until the group has settled the last tick, or
+    /// `late`, which is a problem.
+    pub state: String,
+    /// The next due time, as RFC 3339 with the offset of the zone. It has passed unless the state is `scheduled`.
+    pub next_at: String,
+    /// Some due times after that time. A list of schedules leaves them out.
+    pub later: Vec<String>,
+    pub last_tick: Option<TickInfo>,
+}
+
+/// A tick that was published.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TickInfo {
+    /// RFC 3339, with the offset of the zone.
+    pub due_at: String,
+    pub topic: String,
+    pub offset: u64,
+    /// Whether the group of the schedule has yet to settle it.
+    pub is_pending: bool,
+}
+
+/// The schedule of an operator. Its type, key and data may have 1 KiB together.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewSchedule {
+    /// Minute, hour, day, month and weekday, such as `0 2 * * *`.
+    pub cron: String,
+    /// A name of the IANA database, such as `Europe/Berlin`. The default is `UTC`.
+    pub zone: Option<String>,
+    /// It is created if necessary.
+    pub topic: String,
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The default is the key that the schema of the type names, or else the name of the schedule.
+    pub key: Option<String>,
+    /// Any JSON. By default, each tick has the data `name`, `due` and `due_ms`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
+    pub data: Option<Box<RawValue>>,
+}

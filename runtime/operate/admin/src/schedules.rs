@@ -1,0 +1,125 @@
+//! Cron schedules: list, show, set, run and remove.
+
+use std::iter::successors;
+
+use serde_json::value::RawValue;
+use tidings_api::{ScheduleInfo, TickInfo, time_text};
+use tidings_core::cron::Cron;
+use tidings_node::error::{CallError, CommandError};
+use tidings_state_machine::{CronSchedule, StateMachine};
+use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
+use tidings_types::filter::EventFilter;
+use tidings_types::name::{GroupName, ScheduleName};
+
+use crate::admin::Admin;
+use crate::error::FindError;
+use crate::problems::schedule::is_late;
+
+/// The due times after the next one that a single schedule shows.
+const LATER_TIMES: usize = 4;
+
+impl Admin {
+    /// All schedules, by name.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn schedules(&self) -> Result<Vec<ScheduleInfo>, CallError> {
+        let state = self.node.read_state(StateMachine::clone).await?;
+        Ok(state.cron_schedules().iter().map(|it| self.schedule_info(&state, it, 0)).collect())
+    }
+
+    /// One schedule, with some later due times.
+    ///
+    /// # Errors
+    /// If the schedule does not exist, or the node does not reply.
+    pub async fn schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+        let state = self.node.read_state(StateMachine::clone).await?;
+        let missing = || FindError::NotFound { what: format!("schedule {name}") };
+        let found = state.cron_schedules().get_key_value(name).ok_or_else(missing)?;
+        Ok(self.schedule_info(&state, found, LATER_TIMES))
+    }
+
+    /// Creates or changes a schedule. Repeating it changes nothing.
+    ///
+    /// # Errors
+    /// If the schedule is invalid, or the command fails.
+    pub async fn set_schedule(
+        &self,
+        name: &ScheduleName,
+        definition: Definition,
+    ) -> Result<ScheduleInfo, FindError> {
+        self.node.run(ScheduleRequest::Set { name: name.clone(), definition }.into()).await?;
+        self.schedule(name).await
+    }
+
+    /// Publishes an extra tick now. The next due time stays.
+    ///
+    /// # Errors
+    /// If the schedule does not exist, or the command fails.
+    pub async fn run_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+        self.node.run(ScheduleRequest::Run { name: name.clone() }.into()).await?;
+        self.schedule(name).await
+    }
+
+    /// Removes a schedule. Returns its last description.
+    ///
+    /// # Errors
+    /// If the schedule does not exist, a running service declares it, or the command fails.
+    pub async fn remove_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
+        let (info, name) = (self.schedule(name).await?, name.clone());
+        if let Some(group) = info.group.as_ref().and_then(|group| GroupName::new(group).ok()) {
+            let (found, ticks) =
+                (self.find_group(&group).await?, EventFilter::of_ticks(&info.kind));
+            if !self.cluster_view().await?.members_with(&found, |it| *it == ticks).is_empty() {
+                return Err(CommandError::Refused(
+                    ScheduleRefused::Declared { name, group }.into(),
+                )
+                .into());
+            }
+        }
+        self.node.run(ScheduleChange::Remove { name }.into()).await?;
+        Ok(info)
+    }
+
+    fn schedule_info(
+        &self,
+        state: &StateMachine,
+        (name, schedule): (&ScheduleName, &CronSchedule),
+        n_later: usize,
+    ) -> ScheduleInfo {
+        let Definition { timing, topic, group, event } = schedule.definition.clone();
+        let (cron, wall_ms) = (Cron::parse(&timing).ok(), self.node.wall_ms());
+        let text =
+            |ms| cron.as_ref().and_then(|it| it.local_text(ms)).unwrap_or_else(|| time_text(ms));
+        let times =
+            successors(Some(schedule.next_ms.max(wall_ms)), |&ms| cron.as_ref()?.next_after(ms));
+        let is_pending = state.awaits_last_tick(schedule);
+        let state_text = if is_pending && schedule.next_ms <= wall_ms {
+            "waiting"
+        } else if is_late(state, schedule, wall_ms) {
+            "late"
+        } else {
+            "scheduled"
+        };
+        ScheduleInfo {
+            name: name.to_string(),
+            cron: timing.expression,
+            description: cron.as_ref().map(Cron::describe).unwrap_or_default(),
+            zone: timing.zone,
+            group: group.and_then(|group| Some(state.group_topics(group)?.0.to_string())),
+            topic: self.reader.topic_text(topic),
+            kind: event.kind,
+            key: event.key,
+            data: event.data.and_then(|json| RawValue::from_string(json).ok()),
+            state: state_text.to_owned(),
+            next_at: text(schedule.next_ms),
+            later: times.skip(1).take(n_later).map(text).collect(),
+            last_tick: schedule.last.map(|last| TickInfo {
+                due_at: text(last.due_ms),
+                topic: self.reader.topic_text(last.topic),
+                offset: last.offset.get(),
+                is_pending,
+            }),
+        }
+    }
+}
