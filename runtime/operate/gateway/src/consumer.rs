@@ -166,7 +166,7 @@ fn plan(group: &GroupName, body: &LeaseRequest) -> Result<Plan, Problem> {
     Ok(plan)
 }
 
-/// The leader checks the expressions when the client joins, so that not every lease has to.
+/// The expressions are checked when the client joins, and not for each lease.
 fn schedules(
     group: &GroupName,
     options: &PlanRequest,

@@ -75,7 +75,8 @@ impl<R> Requests<R> {
             | Requester::Join(_)
             | Requester::Leave(_)
             | Requester::CrashReport
-            | Requester::Releaser => true,
+            | Requester::Releaser
+            | Requester::Ticker => true,
         });
     }
 

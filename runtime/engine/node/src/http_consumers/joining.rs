@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tidings_core::{Input, member};
+use tidings_core::{Input, cron, member};
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::effect::CommandReply;
@@ -74,9 +74,7 @@ pub(super) async fn join(
     node.catch_up().await?;
     plan.named_topics().into_iter().try_for_each(|topic| check_topic(node, consumer, topic))?;
     check_patterns(node, consumer)?;
-    if node.topic_store().is_some() && !plan.schedules.is_empty() {
-        return Err(CommandError::Refused(ScheduleRefused::WithBroker.into()).into());
-    }
+    check_schedules(node, consumer).map_err(|refused| CommandError::Refused(refused.into()))?;
     let CommandReply::Group(group) = instance.commands.run(plan.create_group(name)).await? else {
         return Err(CommandError::Unknown.into());
     };
@@ -91,6 +89,15 @@ pub(super) async fn join(
         return Err(error.into());
     }
     Ok(group)
+}
+
+/// The leader checks the expressions too, but only once the group exists.
+fn check_schedules(node: &NodeHandle, consumer: &Consumer) -> Result<(), ScheduleRefused> {
+    let schedules = &consumer.plan.schedules;
+    if node.topic_store().is_some() && !schedules.is_empty() {
+        return Err(ScheduleRefused::WithBroker);
+    }
+    schedules.iter().try_for_each(|(name, timing)| cron::parse_named(name, timing).map(drop))
 }
 
 /// The log has only the emitted events of a topic that a broker stores.
