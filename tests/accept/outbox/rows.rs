@@ -8,6 +8,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::harness::*;
 use crate::outbox::shop::*;
+use crate::postgres::{Postgres, Session};
 
 /// The SQL that inserts a row, in which these columns have these SQL expressions.
 fn insert_with(columns: &[(&str, &str)]) -> String {
@@ -155,4 +156,39 @@ fn rows_in_the_manner_of_debezium_are_refused() {
     shop.sql(&insert_with(&[("topic", "'Order'"), ("type", "'OrderCreated'")]));
     let [report] = wait_for_events(&shop.node, REFUSED, 1).try_into().unwrap();
     assert_eq!(report["data"]["topic"], "Order");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_documented_sql_publishes_refused_rows_again() {
+    let mut blocks = include_str!("../../../docs/outbox.md").split("```");
+    let again = blocks.find(|block| block.contains("with refused as")).unwrap();
+    let mut shop = Shop::with_settings("topics = ['other']");
+    shop.sql(&insert_all(1..=3));
+    wait_for_events(&shop.node, REFUSED, 3);
+
+    shop.node.folder.write("tidings.toml", table("shop", &shop.postgres.url()));
+    shop.restart_node();
+    shop.sql(again.trim_start_matches("sql"));
+    shop.assert_published(1..=3);
+}
+
+/// In a database with the encoding `SQL_ASCII`, PostgreSQL 15.20 and 18.6 store texts that they refuse to send as UTF-8.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_text_in_another_encoding_is_converted_or_refused() {
+    let postgres = Postgres::started();
+    let tables = ["latin1", "sql_ascii"].map(|name| {
+        let options = format!("encoding '{name}' template template0 strategy file_copy");
+        postgres.session().run(&format!("create database {name} {options}"));
+        let url = postgres.url_of("postgres", name);
+        let session = Session::open(&url);
+        session.create_tables();
+        session.run(&insert_with(&[("key", r"E'Z\xfcrich'")]));
+        table(name, &url)
+    });
+    let node = start_node(&tables.concat());
+    assert_eq!(wait_for_events(&node, "t", 1)[0]["key"], "Zürich");
+    let reports = wait_for_events(&node, "bridge.sql_ascii.refused", 1);
+    assert_eq!(reports[0]["data"]["reason"], "key is not UTF-8");
 }

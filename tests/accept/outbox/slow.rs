@@ -161,3 +161,22 @@ fn a_locked_outbox_is_a_problem_for_as_long_as_it_is_locked() {
     shop.assert_published([1]);
     becomes(PATIENCE, Vec::new(), || problems_of(&shop.node, "shop"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn rows_wait_in_the_database_while_the_disk_of_the_node_is_full() {
+    let (disk, mut shop) = (SmallDisk::with_mib(150), Shop::started());
+    shop.node.data = disk.join("data");
+    shop.restart_node();
+    shop.sql(&insert(1));
+    shop.assert_published([1]);
+
+    disk.fill(0);
+    wait_until(PATIENCE, || shop.node.status()["problems"].to_string().contains("disk_full"));
+    shop.sql(&insert_all(2..=2_500));
+    wait_for_problem(&shop.node, "shop", "disk");
+    becomes(PATIENCE, json!(2_499), || shop.bridge()["lag"].take());
+
+    disk.free();
+    shop.assert_published(1..=2_500);
+}
