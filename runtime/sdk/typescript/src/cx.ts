@@ -93,6 +93,16 @@ export interface HookCx<Resources = {}> extends Cx<Resources> {
   readonly nEvents: number;
 }
 
+/** A due time of a cron schedule. */
+export interface Tick {
+  /** The name of the schedule, without its group. */
+  readonly name: string;
+  /** It is the same in each attempt, and the handler never starts earlier. */
+  readonly due: Date;
+  /** The due time in the zone of the schedule: `2027-07-01T02:00:00+02:00`. */
+  readonly dueLocal: string;
+}
+
 /** A timer that is due. */
 export interface Timer {
   readonly name: string;

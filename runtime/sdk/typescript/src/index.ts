@@ -13,6 +13,7 @@ export type {
   Metadata,
   ServiceCx,
   StateCx,
+  Tick,
   Timer,
 } from "./cx.js";
 export { AskError, DataError, Fatal, PlanError, RequestError, RetryIn, Skip } from "./errors.js";
@@ -32,7 +33,7 @@ export type {
 } from "./options.js";
 export type { Input, Output, Schema } from "./schema.js";
 export { service } from "./service.js";
-export type { AnyService, HandlerOptions, Service } from "./service.js";
+export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";
 export type { ClientOptions } from "./settings.js";
 export type { StateOptions } from "./state.js";
 export type { Duration } from "./time.js";

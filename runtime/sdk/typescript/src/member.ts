@@ -8,7 +8,7 @@ import type { Journal } from "./journal.js";
 import { stringify } from "./json.js";
 import { Lease, type LeaseHost } from "./lease.js";
 import type { Logger } from "./log.js";
-import { LEASE_EVENTS_MAX, type Plan } from "./plan.js";
+import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
 import { type LeaseResponse, route } from "./protocol.js";
 import type { Registry } from "./registry.js";
 import { Stragglers } from "./stragglers.js";
@@ -103,8 +103,9 @@ export class Member implements LeaseHost {
     this.journal = journal;
     const { broadcast, from, handlers } = this.#declared;
     if (broadcast && from !== "latest") journal?.addReplay(this.group);
-    for (const { topic = `tidings.timers.${this.group}`, type = "*" } of handlers) {
-      journal?.addHandler(this.group, topic, type);
+    for (const { topic = `tidings.timers.${this.group}`, type = "*", schedule } of handlers) {
+      if (schedule) journal?.addHandler(this.group, `tidings.schedules.${this.group}`, tickType(schedule));
+else journal?.addHandler(this.group, topic, type);
     }
     const opening = new AbortController();
     await Promise.all([

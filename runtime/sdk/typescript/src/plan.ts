@@ -17,14 +17,24 @@ export const ANY_TIMER = "*";
 
 /** A handler without its types, which `Service` has checked. */
 export interface Handler {
-  /** Absent for timers and catch-alls, whose data is not validated. */
+  /** Absent for timers, ticks and catch-alls, whose data is not validated. */
   type?: EventType;
   isBatch?: true;
+  schedule?: Schedule;
   policy: Policy;
   timeoutMs: number;
   handle(data: unknown, cx: Delivery): unknown;
   onDeadLetter?: ((data: unknown, givenUp: GivenUp, cx: Delivery) => unknown) | undefined;
 }
+
+/** A cron schedule, as the node takes it. */
+export interface Schedule {
+  name: string;
+  cron: string;
+  zone: string | undefined;
+}
+
+export const tickType = ({ name }: Schedule) => `tidings.tick.${name}.v1`;
 
 export type NewHandler = Omit<Handler, "timeoutMs">;
 export type Hook = (cx: Delivery, next: () => Promise<void>) => unknown;
@@ -51,6 +61,8 @@ export class Plan {
   /** By topic or pattern. */
   readonly #catchAlls = new Map<string, Handler>();
   readonly #timers = new Map<string, Handler>();
+  /** By the type of their ticks. */
+  readonly #schedules = new Map<string, Handler>();
   #hasStarted = false;
 
   constructor(
@@ -89,6 +101,10 @@ export class Plan {
     this.#add(this.#timers, name, handler);
   }
 
+  addSchedule(schedule: Schedule, handler: NewHandler): void {
+    this.#add(this.#schedules, tickType(schedule), { ...handler, schedule });
+  }
+
   timer(name: string): Handler | undefined {
     return this.#timers.get(name) ?? this.#timers.get(ANY_TIMER);
   }
@@ -97,12 +113,13 @@ export class Plan {
   handlerOf({ topic, type, data }: LeasedEvent): Handler | undefined {
     // Any publisher can give an event the type of timers, but none can publish to their topic.
     if (topic.startsWith("tidings.timers.")) return this.timer((data as TimerData).name);
+    if (topic.startsWith("tidings.schedules.")) return this.#schedules.get(type);
     return firstMatch(this.#typed.get(type), topic) ?? firstMatch(this.#catchAlls, topic);
   }
 
   /** The `plan` of a lease request. No handler can be added afterwards. */
   seal() {
-    if (this.#typed.size + this.#catchAlls.size === 0)
+    if (this.#typed.size + this.#catchAlls.size + this.#schedules.size === 0)
       throw this.#error("it has no handler for events");
     this.#hasStarted = true;
     const {
@@ -114,11 +131,12 @@ export class Plan {
       limitPerKeyPrefix: tenants,
       batch,
     } = this.options;
-    const handlers: { topic?: string | undefined; type?: string | undefined }[] = [
+    const handlers: { topic?: string; type?: string; schedule?: Schedule | undefined }[] = [
       ...[...this.#typed].flatMap(([type, topics]) =>
         [...topics].map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
       ),
       ...[...this.#catchAlls].map(([topic, handler]) => ({ topic, ...this.#rulesOf(handler) })),
+...[...this.#schedules.values()].map((handler) => ({ schedule: handler.schedule, ...this.#rulesOf(handler) })),
       ...this.#timerRules(),
     ];
     return {

@@ -41,6 +41,7 @@ export interface LeasedEvent extends StoredEvent {
 }
 
 export type TimerData = { name: string; due_ms: number };
+export type TickData = { name: string; due: string; due_ms: number };
 
 export interface LeaseResponse {
   instance: string;

@@ -1,11 +1,11 @@
 // The typed builder of a service.
 
-import type { Cx, GivenUp, HookCx, Item, ServiceCx, StateCx, Timer } from "./cx.js";
+import type { Cx, GivenUp, HookCx, Item, ServiceCx, StateCx, Tick, Timer } from "./cx.js";
 import { PlanError } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
 import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
-import type { TimerData } from "./protocol.js";
+import type { TickData, TimerData } from "./protocol.js";
 import type { Input, Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
 
@@ -26,6 +26,11 @@ export interface HandlerOptions<Data, Resources = {}> extends Policy {
    * are stored with the dead letter. If it fails, the dead letter is stored alone. It gets no state.
    */
   onDeadLetter?: (data: Data, givenUp: GivenUp, cx: Cx<Resources>) => unknown;
+}
+
+export interface CronOptions<Resources = {}> extends HandlerOptions<Tick, Resources> {
+  /** A name of the IANA database, such as `Europe/Berlin`. Default: `UTC`. */
+  zone?: string;
 }
 
 /** A service with any state and resources. */
@@ -120,6 +125,36 @@ export class Service<State = never, Resources = {}> implements AnyService {
   }
 
   /**
+   * Declares a cron schedule, and adds the handler of its ticks.
+   *
+   * ```ts
+   * catalog.cron("nightly", "0 2 * * *", { zone: "Europe/Berlin" }, (tick) => writeReport(tick.due));
+   * ```
+   *
+   * `name` has a-z, 0-9, `_` and `-`. `expression` has the fields minute, hour, day, month and weekday. A mistake
+   * fails the start of the service.
+   *
+   * Each tick goes to one process, and a restart changes nothing. The next tick waits until the last one is
+   * handled, and then one tick stands for all missed times.
+   */
+  cron(name: string, expression: string, options: CronOptions<Resources>, handler: (tick: Tick, cx: CxOf<State, Resources>) => unknown): this;
+  /** Declares a cron schedule in UTC, with the options of the service. */
+  cron(name: string, expression: string, handler: (tick: Tick, cx: CxOf<State, Resources>) => unknown): this;
+  cron(name: string, expression: string, ...rest: unknown[]): this {
+    if (typeof rest.at(-1) !== "function") {
+      throw new PlanError(`service ${this.group}: the handler is the last argument of cron`);
+    }
+    const options = (rest.at(-2) ?? {}) as CronOptions;
+    const { handle, onDeadLetter } = untyped(rest.at(-1), options);
+    this.plan.addSchedule({ name, cron: expression, zone: options.zone }, {
+      policy: options,
+      handle: (data, cx) => handle(tickOf(data), cx),
+      onDeadLetter: onDeadLetter && ((data, givenUp, cx) => onDeadLetter(tickOf(data), givenUp, cx)),
+    });
+    return this;
+  }
+
+  /**
    * Runs a hook around each handler call, for metrics and error reporting. It must await `next()`, and its
    * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
    */
@@ -184,6 +219,11 @@ export function service<S extends Schema = never>(
 
 function untyped(handle: unknown, options: Policy & { onDeadLetter?: unknown }): NewHandler {
   return { handle, policy: options, onDeadLetter: options.onDeadLetter } as NewHandler;
+}
+
+function tickOf(data: unknown): Tick {
+  const { name, due, due_ms } = data as TickData;
+  return { name, due: new Date(due_ms), dueLocal: due };
 }
 
 function timerOf(data: unknown): Timer {

@@ -29,7 +29,7 @@ from .errors import (
     Unavailable,
     UnreadableState,
 )
-from .event import AnyEvent, Event, RawEvent, Request, Timer
+from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
 from .failure import Fatal, FinalError, RetryIn, Skip
 from .instance import Instance, lifespan, run, serve
 from .plan import Batching, Limit, Next, Retry
@@ -70,6 +70,7 @@ __all__ = [
     "Service",
     "ServiceError",
     "Skip",
+    "Tick",
     "TidingsError",
     "Timer",
     "Unavailable",

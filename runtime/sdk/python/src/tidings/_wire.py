@@ -9,6 +9,7 @@ from .failure import FinalError
 
 TIMER_TYPE = "tidings.timer.v1"
 TIMER_TOPIC_PREFIX = "tidings.timers."
+TICK_TOPIC_PREFIX = "tidings.schedules."
 
 ABSENT = Raw()
 

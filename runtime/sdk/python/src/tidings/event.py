@@ -115,6 +115,19 @@ class Timer(BaseModel):
         return datetime.fromtimestamp(self.due_ms / 1000, UTC)
 
 
+class Tick(BaseModel):
+    """A due time of a cron schedule.
+
+    Attributes:
+        name: The name of the schedule, without its group.
+        due: The time at which it was due, with the offset of the schedule's zone. It is the same
+            in each attempt, and its handler never starts earlier.
+    """
+
+    name: str
+    due: datetime
+
+
 def declaration_of(model: type[object]) -> Declaration:
     """The declaration of an event type. Raises `PlanError` for any other class."""
     declaration = getattr(model, "__declaration__", None)

@@ -61,6 +61,14 @@ class HandlerOptions(TypedDict, total=False):
     on_max_attempts: Literal["dead_letter", "pause_key"]
 
 
+class Schedule(TypedDict):
+    """A cron schedule, as the node takes it."""
+
+    name: str
+    cron: str
+    zone: str
+
+
 @dataclass(frozen=True, slots=True)
 class Function:
     """A function of the user, with the part of the offered arguments that it takes."""
@@ -82,12 +90,20 @@ class Handler:
     is_batch: bool
     timeout: float
     options: HandlerOptions
+    schedule: Schedule | None = None
 
     def reads(self, topic: str) -> bool:
         """Whether the topic or the pattern of the handler matches."""
         if self.topic.endswith("*"):
             return topic.startswith(self.topic[:-1])
         return topic == self.topic
+
+    def events(self) -> dict[str, object]:
+        """The fields that tell the node which events the handler takes."""
+        if self.schedule:
+            return {"schedule": self.schedule}
+        topic = None if self.event_type == TIMER_TYPE else self.topic
+        return {"topic": topic, "type": self.event_type}
 
     def policy(self) -> dict[str, object]:
         """The options that the node applies."""
@@ -168,8 +184,7 @@ class Plan:
             "state_version": self.state_type.version if self.state_type else None,
             "handlers": [
                 {
-                    "topic": None if handler.event_type == TIMER_TYPE else handler.topic,
-                    "type": handler.event_type,
+                    **handler.events(),
                     "batch": handler.is_batch,
                     "on_dead_letter": handler.model in self.reactions,
                     **handler.policy(),

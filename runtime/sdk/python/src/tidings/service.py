@@ -5,21 +5,21 @@ import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Generic, Literal, TypeVar, Unpack, get_args, overload
 
 from pydantic import TypeAdapter
 
 from ._consumer import Consumer
 from ._signature import bind, event_of, name_of
-from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE
+from ._wire import TICK_TOPIC_PREFIX, TIMER_TOPIC_PREFIX, TIMER_TYPE
 from .client import AsyncClient, Published
 from .duration import Duration, millis, seconds
 from .errors import PlanError, ServiceError
-from .event import AnyEvent, Event, RawEvent, Timer, declaration_of
+from .event import AnyEvent, Event, RawEvent, Tick, Timer, declaration_of
 from .failure import describe
 from .instance import lifespan
-from .plan import Batching, Function, Handler, HandlerOptions, Hook, Limit, Plan, Retry
+from .plan import Batching, Function, Handler, HandlerOptions, Hook, Limit, Plan, Retry, Schedule
 from .state import State, StateType
 from .supervision import Resource, Restart, Value
 
@@ -30,6 +30,7 @@ _Task = TypeVar("_Task", bound=Callable[[], Awaitable[object]])
 _EVENT_FORMS = {"(event, cx)": slice(0, 2), "(event)": slice(0, 1)}
 _BATCH_FORMS = {"(batch)": slice(0, 1)}
 _TIMER_FORMS = {"(timer, cx)": slice(0, 2), "(cx)": slice(1, 2)}
+_TICK_FORMS = {"(tick, cx)": slice(0, 2), "(tick)": slice(0, 1), "no arguments": slice(0, 0)}
 _REACTION_FORMS = {"(event, error, cx)": slice(0, 3), "(event, error)": slice(0, 2)}
 
 
@@ -192,6 +193,42 @@ class Service(Generic[State]):
 
         if not isinstance(name, str | None):
             raise PlanError('write @service.timer("name"), or @service.timer() for all names')
+        return add
+
+    def cron(
+        self,
+        expression: str,
+        *,
+        zone: str = "UTC",
+        name: str | None = None,
+        **options: Unpack[HandlerOptions],
+    ) -> Callable[[_Function], _Function]:
+        """Declares a cron schedule, and adds its handler: `(tick, cx)`, `(tick)` or `()`.
+
+        Example:
+            @catalog.cron("0 2 * * *", zone="Europe/Berlin", timeout=600)
+            async def nightly(tick: tidings.Tick, cx: tidings.Cx) -> None:
+                await write_report(tick.due.date())
+
+        `expression` has the fields minute, hour, day, month and weekday. `name` has a-z, 0-9, `_`
+        and `-`, and is the name of the function by default. A mistake raises `PlanError` when
+        the service starts.
+
+        Each tick goes to one process, and a restart changes nothing. The next tick waits until
+        the last one is handled, and then one tick stands for all missed times.
+        """
+
+        def add(function: _Function) -> _Function:
+            schedule = Schedule(name=name or name_of(function), cron=expression, zone=zone)
+            topic = TICK_TOPIC_PREFIX + self.group
+            tick_type = f"tidings.tick.{schedule['name']}.v1"
+            bound = bind(function, _TICK_FORMS)
+            handler = self._handler(bound, topic, tick_type, Tick, False, options)
+            self._open_plan().add_handler(replace(handler, schedule=schedule))
+            return function
+
+        if not isinstance(expression, str):
+            raise PlanError('write @service.cron("0 2 * * *"), with the times of the schedule')
         return add
 
     def on_dead_letter(self, reaction: _Function) -> _Function:
