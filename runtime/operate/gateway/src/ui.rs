@@ -68,6 +68,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "payload.js",
         "problems.js",
         "results.js",
+        "schedules-view.js",
         "search.js",
         "services-page.js",
         "state-view.js",

@@ -114,6 +114,15 @@ export const openPause = (group) =>
     action: () => run(post(`/v1/groups/${group}/pause`), () => `${group} is paused.`),
   });
 
+export const openRunSchedule = (name) =>
+  confirm({
+    title: `Run ${name} now?`,
+    text: 'An extra tick is published. The next due time stays as it is.',
+    line: `tidings schedule run ${name}`,
+    label: 'Run now',
+    action: () => run(post(`/v1/schedules/${name}/run`), () => `${name} has ticked.`),
+  });
+
 export const openDrain = (node) =>
   confirm({
     title: `Drain ${node}?`,

@@ -20,6 +20,7 @@ import {
 import { instancesView } from './instances-view.js';
 import { workersView } from './map-view.js';
 import { problemView } from './problems.js';
+import { schedulesView } from './schedules-view.js';
 import {
   colour,
   get,
@@ -73,6 +74,7 @@ export function servicesPage() {
           h('b', 'No services yet.'),
           'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or a client asks for events over HTTP.',
         ),
+schedulesView(),
   );
 }
 
@@ -181,6 +183,7 @@ export function servicePage(name) {
       ),
       treeView(service),
     ),
+schedulesView((it) => it.group === service.name),
     instancesView(service.instances),
   );
 }
@@ -299,7 +302,7 @@ function subscriptionsView(service) {
                 'a',
                 { href: `#/topics/${it.topic}` },
                 h('i.dot', { class: colour(it.topic) }),
-                isInternal(it.topic) ? 'its own timers' : it.topic,
+                isInternal(it.topic) ? `its own ${it.topic.split('.')[1]}` : it.topic,
               ),
             ),
             service.isEverywhere ? h('td.soft', it.group) : null,

@@ -26,6 +26,7 @@ import {
   topicNamed,
   update,
 } from './store.js';
+import { schedulesView } from './schedules-view.js';
 import { typesView } from './types-view.js';
 
 const PAGE = 40;
@@ -197,6 +198,7 @@ export function topicPage(name) {
           groups.map((group) => positionView(group, topic)),
         )
       : null,
+schedulesView((it) => it.topic === topic.name),
     typesView(topic),
     eventsView(topic),
   );
