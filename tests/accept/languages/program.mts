@@ -105,7 +105,10 @@ const accounts = service("accounts", {
     }
   })
   .onTimer("bonus", (cx) => (cx.state.balance += 10))
-  .onTimer("fee", (cx) => (cx.state.balance -= 1));
+  .onTimer("fee", (cx) => (cx.state.balance -= 1))
+  .cron("interest", "0 2 * FEB MON#5", { zone: "Asia/Tokyo" }, (tick, cx) => {
+    cx.state.balance += tick.name.length;
+  });
 if (NAME === "canary") accounts.on(Review, work);
 
 const audit = service("audit").onAny("orders.*", work);

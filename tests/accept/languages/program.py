@@ -145,6 +145,11 @@ async def fee(cx: Cx[Account]) -> None:
     cx.state.balance -= 1
 
 
+@accounts.cron("0 2 * FEB MON#5", zone="Asia/Tokyo")
+async def interest(tick: tidings.Tick, cx: Cx[Account]) -> None:
+    cx.state.balance += len(tick.name)
+
+
 if NAME == "canary":
 
     @accounts.on

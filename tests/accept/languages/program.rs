@@ -165,6 +165,7 @@ impl<const VERSION: u32> Service for Accounts<VERSION> {
 
     fn plan(plan: Plan<Self>) -> Plan<Self> {
         let plan = plan.on(Self::deposit).on(Self::change).on(Self::timer);
+        let plan = plan.cron("interest", "0 2 * FEB MON#5", Self::interest).zone("Asia/Tokyo");
         if VERSION == 2 { plan.on(Self::review) } else { plan }
     }
 }
@@ -209,6 +210,11 @@ impl<const VERSION: u32> Accounts<VERSION> {
 
     async fn timer(&mut self, account: &mut Account, timer: Timer, _: &mut Cx) -> Handled {
         account.balance += if timer.name() == "bonus" { 10 } else { -1 };
+        Ok(())
+    }
+
+    async fn interest(&mut self, account: &mut Account, tick: Tick, _: &mut Cx) -> Handled {
+        account.balance += tick.name().len() as i64;
         Ok(())
     }
 

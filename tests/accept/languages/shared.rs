@@ -39,6 +39,7 @@ const TWO_PROCESSES: &[Case] = cases![
     operations::a_broadcast_reaches_each_process,
     operations::limits_of_concurrency_hold_across_processes,
     operations::a_rate_limit_holds_across_processes,
+    state::processes_share_a_schedule_and_its_tick,
     state::a_caller_tells_replies_timeouts_and_dead_letters_apart,
 ];
 

@@ -1,4 +1,4 @@
-//! The cases about keyed state, timers and replies.
+//! The cases about keyed state, timers, schedules and replies.
 
 use serde_json::{Value, json};
 
@@ -40,6 +40,16 @@ pub(super) fn timers_fire_unless_they_are_cancelled(it: &Deployment) {
     it.handle("accounts", [change("bob", "cancel_fee")]);
     assert!(timers().is_empty());
     assert_eq!(it.account("bob")["state"]["balance"], 10);
+}
+
+/// Both processes declare the schedule, which is due once in 28 years. Its handler adds the length of its name.
+pub(super) fn processes_share_a_schedule_and_its_tick(it: &Deployment) {
+    let schedules = it.cluster.run("schedule ls");
+    let [schedule] = items(&schedules) else { panic!("{schedules}") };
+    assert!(schedule["next_at"].as_str().unwrap().ends_with("-02-29T02:00:00+09:00"), "{schedule}");
+    assert_eq!(it.cluster.run("schedule run accounts.interest")["next_at"], schedule["next_at"]);
+    it.wait_until_settled("accounts");
+    assert_eq!(it.account("interest")["state"], json!({"balance": 8}));
 }
 
 pub(super) fn state_can_be_deleted_or_expire(it: &Deployment) {

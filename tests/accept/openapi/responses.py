@@ -133,6 +133,13 @@ call("seek", {"topic": "orders", "to": "start", "dry_run": True}, group="billing
 call("resumeGroup", {}, group="billing")
 call("restartService", {}, group="carts")
 
+# Schedules.
+call("setSchedule", {"cron": "@yearly", "topic": "reports", "type": "report.due.v1"}, name="report")
+call("runSchedule", {}, name="report")
+call("showSchedule", name="report")
+call("listSchedules")
+call("removeSchedule", name="report")
+
 # Removals. A lone node has no other node to remove, and it leaves a group soon after the last lease.
 call("cancelScheduled", id="later")
 call("revokeCredential", name="shop")

@@ -9,6 +9,7 @@ mod ids;
 mod leases;
 mod patterns;
 mod replies;
+mod schedules;
 mod shares;
 mod times;
 mod values;

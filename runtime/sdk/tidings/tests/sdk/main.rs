@@ -7,6 +7,7 @@ mod faults;
 #[cfg(feature = "http")]
 mod node;
 mod replies;
+mod schedules;
 mod services;
 mod state;
 mod values;

@@ -78,7 +78,8 @@ pub(crate) struct Grants {
     /// Name of the credential, usually the name of its program
     #[arg(value_parser = parse_name)]
     name: CredentialName,
-    /// A group and the topics that it reads; repeat the flag for more groups
+    /// A group and the topics that it reads; repeat the flag for more groups. A group that has only cron schedules
+    /// reads tidings.schedules
     #[arg(long, value_name = "GROUP=TOPIC,...")]
     consume: Vec<Consume>,
     /// Topics to publish to. In both flags, a topic can be a prefix such as 'orders.*'
