@@ -42,6 +42,7 @@ mod disk_space;
 mod duplicates;
 mod handlers;
 mod history;
+mod inbox;
 mod instances;
 mod languages;
 mod launcher;

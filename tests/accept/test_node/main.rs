@@ -11,6 +11,7 @@ mod carts;
 mod cases;
 mod dispatch;
 mod greedy;
+mod ledger;
 mod parcels;
 
 #[expect(clippy::print_stdout, reason = "it is written as users write their programs")]
@@ -84,6 +85,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),
+        "ledger" => ledger::add_to(node)?,
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),

@@ -44,6 +44,10 @@ pub enum Error {
     #[cfg(feature = "http")]
     #[error(transparent)]
     Http(#[from] tidings_gateway::serve::BindError),
+    /// The URL of a database is invalid.
+    #[cfg(feature = "postgres")]
+    #[error(transparent)]
+    Postgres(#[from] crate::postgres::Error),
     /// The setting `log.level` is invalid.
     #[error("log.level: {0}")]
     LogLevel(String),
