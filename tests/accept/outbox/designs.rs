@@ -173,5 +173,7 @@ fn a_late_commit_waits_for_the_leased_and_retried_event_of_its_key() {
     late.run("commit");
     shop.assert_published(1..=3);
     folder.write("fail", "");
-    becomes(PATIENCE, "1\n1\n2\n3\n".to_owned(), || text_of(folder.join("attempts")));
+    becomes(PATIENCE, vec![1, 1, 2, 3], || {
+        numbers(&Vec::from_iter(text_of(folder.join("attempts")).lines().flat_map(str::parse)))
+    });
 }

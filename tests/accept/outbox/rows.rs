@@ -85,8 +85,8 @@ const MISTAKES: [(&str, &str, &str); 17] = [
     ("topic", "repeat('t', 100000)", "name"),
     ("type", "'it''s a \\ type'", "type"),
     ("type", "'text.v1'", "string"),
-    ("id", "''", "id"),
-    ("id", "repeat(chr(1), 500000)", "id"),
+    ("id", "''", "invalid id"),
+    ("id", "repeat(chr(1), 500000)", "invalid id"),
     ("key", "repeat('k', 1025)", "key"),
     ("key", "chr(10)", "key"),
     ("headers", r#"'{"attempt": 1}'"#, "headers"),
@@ -178,7 +178,7 @@ fn the_documented_sql_publishes_refused_rows_again() {
 #[ignore = "needs PostgreSQL"]
 fn a_text_in_another_encoding_is_converted_or_refused() {
     let postgres = Postgres::started();
-    let tables = ["latin1", "sql_ascii"].map(|name| {
+    let tables = ["latin1", "sqlascii"].map(|name| {
         let options = format!("encoding '{name}' template template0 strategy file_copy");
         postgres.session().run(&format!("create database {name} {options}"));
         let url = postgres.url_of("postgres", name);
@@ -189,6 +189,6 @@ fn a_text_in_another_encoding_is_converted_or_refused() {
     });
     let node = start_node(&tables.concat());
     assert_eq!(wait_for_events(&node, "t", 1)[0]["key"], "Zürich");
-    let reports = wait_for_events(&node, "bridge.sql_ascii.refused", 1);
+    let reports = wait_for_events(&node, "bridge.sqlascii.refused", 1);
     assert_eq!(reports[0]["data"]["reason"], "key is not UTF-8");
 }

@@ -79,8 +79,9 @@ impl Shop {
         assert_eq!(numbers(&wait_for_events(&self.node, "t", expected.len())), expected);
     }
 
+    /// The status of the only outbox.
     pub(super) fn bridge(&self) -> Value {
-        self.node.json("/v1/bridges/shop")
+        self.node.json("/v1/bridges")[0].take()
     }
 
     /// Kills the node if it runs, and starts it.
