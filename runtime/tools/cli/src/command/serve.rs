@@ -24,6 +24,9 @@ pub(crate) struct Args {
     /// Run a temporary node whose time a test can advance; print its URL, and end when standard input closes
     #[arg(long, conflicts_with_all = ["node", "data", "address"])]
     test: bool,
+    /// Relay the outbox of this PostgreSQL database in the test, after deleting the outbox and inbox rows of earlier tests
+    #[arg(long, value_name = "URL", requires = "test")]
+    outbox: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -38,7 +41,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let loaded = load(context.node_options(&args.flags).never_instance())?;
     if args.test {
         process::start_logging(&loaded, "warn")?;
-        return process::run(test_mode::run(context, args.flags.port));
+        return process::run(test_mode::run(context, args.flags.port, args.outbox.as_deref()));
     }
     process::start_logging(&loaded, "info")?;
     process::run(async {
