@@ -15,7 +15,7 @@ Example:
 
 from .blocking import Client
 from .client import AsyncClient, Published, Scheduled
-from .cx import Batch, Cx, Item, add_event_fields
+from .cx import Batch, Cx, DbCx, Item, add_event_fields
 from .duration import Duration
 from .errors import (
     AskError,
@@ -26,6 +26,7 @@ from .errors import (
     Refused,
     ServiceError,
     TidingsError,
+    TransactionError,
     Unavailable,
     UnreadableState,
 )
@@ -33,6 +34,7 @@ from .event import AnyEvent, Event, RawEvent, Request, Tick, Timer
 from .failure import Fatal, FinalError, RetryIn, Skip
 from .instance import Instance, lifespan, run, serve
 from .plan import Batching, Limit, Next, Retry
+from .postgres import Postgres
 from .service import Service
 from .settings import VERSION
 from .supervision import Resource
@@ -48,6 +50,7 @@ __all__ = [
     "Batching",
     "Client",
     "Cx",
+    "DbCx",
     "DeadLettered",
     "Duration",
     "Event",
@@ -59,6 +62,7 @@ __all__ = [
     "Next",
     "NoReply",
     "PlanError",
+    "Postgres",
     "Published",
     "RawEvent",
     "Refused",
@@ -73,6 +77,7 @@ __all__ = [
     "Tick",
     "TidingsError",
     "Timer",
+    "TransactionError",
     "Unavailable",
     "UnreadableState",
     "add_event_fields",

@@ -15,7 +15,7 @@ from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
 from .cx import Batch, Cx, Item, Scope
-from .errors import UnreadableState
+from .errors import Unavailable, UnreadableState
 from .event import Timer
 from .failure import Fatal, RetryIn, Skip, describe
 from .plan import Function, Handler, Next, Plan
@@ -46,7 +46,15 @@ class Caller:
                 handler = self.plan.timers.get(name, handler)
         return handler
 
-    async def call(self, handler: Handler, delivery: Delivery, scope: Scope) -> Outcome:
+    async def call(
+        self, handler: Handler, deliveries: list[Delivery], scope: Scope
+    ) -> list[Outcome]:
+        """Returns the outcomes in the order of the events."""
+        if handler.is_batch and not deliveries[0].given_up:
+            return await self._call_batch(handler, deliveries, scope)
+        return [await self._call_one(handler, deliveries[0], scope)]
+
+    async def _call_one(self, handler: Handler, delivery: Delivery, scope: Scope) -> Outcome:
         """Calls the handler of a single event, or the reaction to its dead letter."""
         if postponed := self.stragglers.postpone(delivery):
             return postponed
@@ -75,14 +83,13 @@ class Caller:
                     cx._ack.state = Raw(after)
             return cx._ack
         except (Exception, CancelledError) as error:
-            return _outcome_of(error, delivery, scope)
+            return outcome_of(error, delivery, scope)
         finally:
             cx._has_ended = True
 
-    async def call_batch(
+    async def _call_batch(
         self, handler: Handler, deliveries: list[Delivery], scope: Scope
     ) -> list[Outcome]:
-        """Returns the outcomes in the order of the events."""
         decoded = _decode_batch(handler, deliveries, scope, self.stragglers)
         items = [item for item in decoded if isinstance(item, Item)]
         failure = None
@@ -91,14 +98,14 @@ class Caller:
                 await self._start_in_hooks(handler.function, (Batch(items),), items[0])
         except (Exception, CancelledError) as error:
             # Only a call with one event shows which event is to blame.
-            failure = _outcome_of(error, items[0]._delivery, scope, is_final=len(items) == 1)
+            failure = outcome_of(error, items[0]._delivery, scope, is_final=len(items) == 1)
         finally:
             for item in items:
                 item._has_ended = True
 
         def outcome_of_item(item: Item[object]) -> Outcome:
             if item._failure is not None:
-                return _outcome_of(item._failure, item._delivery, scope)
+                return outcome_of(item._failure, item._delivery, scope)
             if failure:
                 return replace(failure, topic=item.topic, offset=item.offset)
             return item._ack
@@ -164,12 +171,19 @@ def failed(
     return Outcome(delivery.topic, delivery.offset, kind, reason)
 
 
-def _outcome_of(
+def timed_out(delivery: Delivery, scope: Scope, timeout: float, detail: str = "") -> Outcome:
+    reason = f"the handler has exceeded its timeout of {timeout:g} s{detail}"
+    return failed(delivery, scope, "timeout", reason)
+
+
+def outcome_of(
     error: BaseException, delivery: Delivery, scope: Scope, is_final: bool = True
 ) -> Outcome:
     # A `TaskGroup` wraps the exception of its task.
     while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
+    if scope.on_error:
+        scope.on_error(error)
     match error:
         case CancelledError() if is_cancelling():
             raise error
@@ -177,6 +191,8 @@ def _outcome_of(
             return failed(delivery, scope, "dead_letter", describe(error))
         case Skip() if is_final:
             return failed(delivery, scope, "skip", describe(error))
+        case Unavailable():
+            return failed(delivery, scope, "unavailable", describe(error))
         case RetryIn():
             outcome = failed(delivery, scope, "retry", describe(error))
             outcome.delay_ms = min(error.delay_ms, _RETRY_DELAY_MS_MAX)

@@ -11,9 +11,11 @@ import msgspec
 from . import _tracing
 from ._call import Caller
 from ._lease import Lease
+from ._postgres.emitted import Emitter
+from ._postgres.inbox import Inbox
 from ._process import Process
-from ._run import CLEAN_UP
 from ._signature import name_of
+from ._stragglers import CLEAN_UP
 from ._transport import PATIENCE
 from ._wire import Grant
 from .errors import PlanError, Refused, Unavailable
@@ -40,6 +42,10 @@ class Consumer:
         # The reason why the service is not ready.
         self.obstacle: str | None = "it has not started"
         self._caller = Caller(plan)
+        self._inbox = None
+        if plan.database:
+            emitter = Emitter(plan.group, plan.propagate)
+            self._inbox = Inbox(plan.database, emitter, process.schemas, self._caller.stragglers)
         self._supervisor = Supervisor(plan.group, plan.escalate_after)
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
         self._instance: str | None = None
@@ -170,7 +176,7 @@ class Consumer:
         )
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
-            lease = Lease(grant, asked_at, self._caller, self.process)
+            lease = Lease(grant, asked_at, self._caller, self._inbox, self.process)
             self.leases.add(lease)
             lease.task.add_done_callback(lambda _: self.leases.discard(lease))
             if self._is_draining:

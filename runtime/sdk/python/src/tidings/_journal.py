@@ -16,6 +16,7 @@ _ENDINGS: dict[OutcomeKind, str] = {
     "ack": "done",
     "skip": "done",
     "retry": "again",
+    "unavailable": "again",
     "timeout": "again",
     "unreadable_state": "again",
     "dead_letter": "dead",

@@ -10,6 +10,7 @@ from time import monotonic
 import msgspec
 
 from ._call import Caller
+from ._postgres.inbox import Inbox
 from ._process import Process
 from ._run import Run
 from ._transport import PATIENCE, Transport
@@ -27,8 +28,11 @@ _BAD_REPORT = (400, 413, 422)
 class Lease:
     """`outcomes` only grows and a repeated report is harmless, so two threads can report."""
 
-    def __init__(self, grant: Grant, asked_at: float, caller: Caller, process: Process) -> None:
+    def __init__(
+        self, grant: Grant, asked_at: float, caller: Caller, inbox: Inbox | None, process: Process
+    ) -> None:
         self.caller = caller
+        self.inbox = inbox
         self.process = process
         self.scope = Scope(
             grant.group,

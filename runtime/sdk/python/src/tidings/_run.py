@@ -5,20 +5,23 @@ import itertools
 import threading
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from time import monotonic
 from typing import Protocol
 
 from . import _tracing
-from ._call import Caller, failed, released
+from ._call import Caller, failed, released, timed_out
+from ._postgres.inbox import Inbox
 from ._process import Process
+from ._stragglers import CLEAN_UP
 from ._wire import ABSENT, TIMER_TYPE, Delivery, Outcome, StoredState
 from .cx import Scope
 from .plan import Handler
 
 # After so many seconds, the other events of a run no longer wait for a slow handler.
 _SLOW_AFTER = 0.02
-# The seconds that a cancelled handler gets to clean up before its event moves on.
-CLEAN_UP = 1.0
+# A reaction that is unavailable comes again at once, so its outcome waits for up to these seconds.
+_REACTION_PAUSE = 1.0
 # No event starts if its lease may expire within so many seconds.
 _EXPIRY_MARGIN = 2.0
 
@@ -30,6 +33,7 @@ class Owner(Protocol):
 
     process: Process
     caller: Caller
+    inbox: Inbox | None
     scope: Scope
     outcomes: list[Outcome]
     valid_until: float
@@ -63,7 +67,7 @@ class Run:
 
     def time_out_if_stuck(self) -> None:
         """Fails a call that its timeout could not cancel. No event may be unstarted."""
-        if self._running and monotonic() > self._call_began + self._timeout + CLEAN_UP:
+        if self._running and monotonic() > self._deadline() + CLEAN_UP:
             self._time_out("; the event loop is blocked, or the handler ignores its cancellation")
 
     def cancel(self) -> None:
@@ -88,12 +92,15 @@ class Run:
                 for _ in calls:
                     if handler is None:
                         outcomes = [_without_handler(first, scope)]
-                    elif handler.is_batch and not first.given_up:
-                        outcomes = await caller.call_batch(handler, deliveries, scope)
+                    elif inbox := lease.inbox:
+                        handle = partial(caller.call, handler)
+                        outcomes = await inbox.call(handle, deliveries, scope, handler.timeout)
                     else:
-                        outcomes = [await caller.call(handler, first, scope)]
+                        outcomes = await caller.call(handler, deliveries, scope)
                     if self._has_timed_out:
                         return
+                if first.given_up and outcomes[0].outcome == "unavailable":
+                    await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline() - monotonic()) / 4))
                 self._finish(outcomes)
                 call = self._start_next(last_start)
         finally:
@@ -161,10 +168,14 @@ class Run:
         else:
             following.state = delivery.state
 
+    def _deadline(self) -> float:
+        inbox = self._lease.inbox
+        return self._call_began + (inbox.time_limit(self._timeout) if inbox else self._timeout)
+
     def _on_slow(self) -> None:
         self.release_unstarted()
         self._lease.report_soon()
-        time_left = self._call_began + self._timeout - monotonic()
+        time_left = self._deadline() - monotonic()
         self._timer = asyncio.get_running_loop().call_later(time_left, self._on_timeout)
 
     def _on_timeout(self) -> None:
@@ -176,9 +187,8 @@ class Run:
         self.task.cancel()
 
     def _time_out(self, detail: str = "") -> None:
-        reason = f"the handler has exceeded its timeout of {self._timeout:g} s{detail}"
         self._finish(
-            [failed(event, self._lease.scope, "timeout", reason) for event in self._running]
+            [timed_out(event, self._lease.scope, self._timeout, detail) for event in self._running]
         )
 
 

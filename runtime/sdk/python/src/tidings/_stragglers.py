@@ -6,6 +6,8 @@ from typing import Protocol
 
 from ._wire import Delivery, Outcome
 
+# The seconds that a cancelled handler gets to clean up before its event moves on.
+CLEAN_UP = 1.0
 # A handler may never end, so its key goes on after so many seconds.
 _HOLD_MAX = 60.0
 _RETRY_DELAY_MS = 1_000

@@ -14,7 +14,15 @@ TICK_TOPIC_PREFIX = "tidings.schedules."
 ABSENT = Raw()
 
 OutcomeKind: TypeAlias = Literal[
-    "ack", "skip", "retry", "timeout", "dead_letter", "undecodable", "unreadable_state", "release"
+    "ack",
+    "skip",
+    "retry",
+    "unavailable",
+    "timeout",
+    "dead_letter",
+    "undecodable",
+    "unreadable_state",
+    "release",
 ]
 
 
@@ -41,7 +49,7 @@ class NewEvent(Struct, omit_defaults=True):
     type: str
     key: str | None = None
     id: str | None = None
-    data: Raw | None = None
+    data: Raw = ABSENT
     data_base64: bytes | None = None
     headers: list[tuple[str, str]] | None = None
     deliver_at: str | None = None

@@ -9,10 +9,12 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Self, TypeAlias, TypeVar, Unpack, overload
 
+from ._postgres.outbox import Publication
 from ._threads import background_loop
 from .client import AsyncClient, Group, Published, Scheduled
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
+from .postgres import BlockingTransaction
 from .settings import Settings
 from .state import State
 
@@ -46,14 +48,39 @@ class Client:
         """Closes the connections. The end of the program also does that."""
         _close(self._clients)
 
+    @overload
     def publish(
         self,
         event: Event | RawEvent,
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Published:
+    ) -> Published: ...
+
+    @overload
+    def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: BlockingTransaction,
+    ) -> str: ...
+
+    def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Published | str:
         """Publishes an event; see `AsyncClient.publish`."""
+        if within is not ...:
+            publication = Publication(event, id, headers)
+            self._call(lambda client: client._schemas.offer(type(event)))
+            publication.write_blocking(within)
+            return publication.id
         return self._call(lambda client: client.publish(event, id=id, headers=headers))
 
     def publish_all(

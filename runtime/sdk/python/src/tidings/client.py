@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
@@ -11,17 +10,18 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Protocol, Self, Unpack, overload
 from urllib.parse import quote, urlencode
-from uuid import UUID
 
 import msgspec
 
 from . import _tracing, _wire
+from ._postgres.outbox import Publication
 from ._schemas import Schemas
 from ._transport import Body, Transport
 from .duration import Duration, millis, seconds
 from .errors import AskError, AskTimeout, DeadLettered, NoReply, Refused, Unavailable
-from .event import Event, RawEvent, Reply, Request, encode, reply_adapter
+from .event import Event, RawEvent, Reply, Request, encode, new_id, reply_adapter
 from .failure import describe
+from .postgres import AsyncTransaction
 from .settings import Nodes, Settings
 from .state import State, StateType
 
@@ -97,18 +97,48 @@ class AsyncClient:
         self._schemas.cancel()
         await self._transport.close()
 
+    @overload
     async def publish(
         self,
         event: Event | RawEvent,
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Published:
+    ) -> Published: ...
+
+    @overload
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: AsyncTransaction,
+    ) -> str: ...
+
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Published | str:
         """Publishes an event of at most 1 MiB, and waits until a majority has it on disk.
 
         A missing topic is created. For ten minutes, the topic stores each `id` only once.
+
+        `within` takes a session or a connection of SQLAlchemy or psycopg. The event then goes into
+        the outbox, also while no node answers, and is published if that transaction commits. The
+        result is its id. Raises `TransactionError` if there is no transaction or no outbox, and
+        `ValueError` if the event exceeds a limit.
         """
-        [published] = await self.publish_all([event], ids=[id or _new_id()], headers=headers)
+        if within is not ...:
+            publication = Publication(event, id, headers)
+            await self._schemas.offer(type(event))
+            await publication.write(within)
+            return publication.id
+        [published] = await self.publish_all([event], ids=[id or new_id()], headers=headers)
         return published
 
     async def publish_all(
@@ -122,7 +152,7 @@ class AsyncClient:
         events = list(events)
         if not events:
             return []
-        ids = ids or [_new_id() for _ in events]
+        ids = ids or [new_id() for _ in events]
         new = [encode(event, id, headers) for event, id in zip(events, ids, strict=True)]
         topic, *others = sorted({event.topic for event in new})
         if others:
@@ -147,7 +177,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
     ) -> Scheduled:
         """Stores an event that is published later: after a delay, or at a time with a zone."""
-        id = id or _new_id()
+        id = id or new_id()
         new = encode(event, id, headers)
         if not isinstance(when, datetime):
             new.deliver_at = f"{millis(when)}ms"
@@ -175,7 +205,7 @@ class AsyncClient:
         `timeout` is the timeout of the client. After an `AskError`, such as `AskTimeout`,
         `NoReply` or `DeadLettered`, the event is stored.
         """
-        id, name = id or _new_id(), group if isinstance(group, str) else group.group
+        id, name = id or new_id(), group if isinstance(group, str) else group.group
         new = encode(request, id, headers)
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
@@ -318,9 +348,3 @@ def _decode_reply(request: Request[Reply], id: str, encoded: bytes) -> Reply:
     except ValueError as error:
         raise AskError(id, f"its reply cannot be decoded: {describe(error)}") from error
     return reply
-
-
-def _new_id() -> str:
-    """A UUIDv7, whose time lets `tidings event` find old events. Python has one only from 3.14."""
-    high = (time.time_ns() // 1_000_000) << 16 | 0x7000 | secrets.randbits(12)
-    return str(UUID(int=high << 64 | 0b10 << 62 | secrets.randbits(62)))

@@ -5,10 +5,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from time import monotonic
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeAlias
 
 import msgspec
 from pydantic_core import to_json
+from typing_extensions import TypeVar
 
 from . import _tracing
 from ._wire import Delivery, Outcome
@@ -21,6 +22,7 @@ from .failure import Fatal
 from .state import State
 
 _Event = TypeVar("_Event")
+Db = TypeVar("Db", default=Any, covariant=True)
 
 _TIMER_NAME_BYTES_MAX = 128
 
@@ -35,13 +37,22 @@ class Scope:
     clock_offset: float
     handles_timer: Callable[[str], bool]
     emitted_types: set[type[Event]]
+    # A transaction has its own copy of the scope, and sees each exception of its handler first.
+    db: Any = None
+    on_error: Callable[[BaseException], None] | None = None
+
+    def now(self) -> datetime:
+        """The time of the cluster."""
+        return datetime.fromtimestamp(monotonic() + self.clock_offset, UTC)
 
 
-class Cx(Generic[State]):
+class Cx(Generic[State, Db]):
     """The context of one delivery. In a stateful service, annotate it as `Cx[YourState]`.
 
     Emitted events, the state, timers and the reply take effect if, and only if, the handler
     returns. They are committed in one transaction with the ack.
+
+    In a service with a database, annotate it with the type of `db`, as in `DbCx[AsyncSession]`.
     """
 
     __slots__ = ("_ack", "_delivery", "_has_ended", "_scope", "_state")
@@ -123,13 +134,25 @@ class Cx(Generic[State]):
         return self._clients()[1]
 
     @property
+    def db(self) -> Db:
+        """The transaction of this call, which commits with the emitted events if the call returns.
+
+        A handler that rolls it back, or catches an SQL error outside a savepoint, has failed. The
+        `commit` of a session only flushes, and the `commit` of a connection is an error.
+        """
+        if self._scope.db is None:
+            raise ServiceError("only the handlers of a Service with `database=` have cx.db")
+        db: Db = self._scope.db
+        return db
+
+    @property
     def is_cancelled(self) -> bool:
         """Whether the call is over. A thread cannot be interrupted, so `def` handlers ask this."""
         return self._has_ended
 
     def now(self) -> datetime:
         """The time on which the nodes agree. In a test, `advance` moves it."""
-        return datetime.fromtimestamp(monotonic() + self._scope.clock_offset, UTC)
+        return self._scope.now()
 
     def emit(
         self,
@@ -232,7 +255,10 @@ class Cx(Generic[State]):
         return self._ack
 
 
-class Item(Cx[None], Generic[_Event]):
+DbCx: TypeAlias = Cx[None, Db]
+
+
+class Item(Cx[None, Db], Generic[_Event, Db]):
     """One `event` of a batch, with its own context."""
 
     __slots__ = ("_failure", "event")
@@ -253,12 +279,20 @@ class Item(Cx[None], Generic[_Event]):
             self._reply_to(self.event, reply)
 
 
-class Batch(list[Item[_Event]]):
+class Batch(list[Item[_Event, Db]]):
     """Several events of one handler in order, for sinks that commit once for all of them.
 
     If the handler raises, each event is retried alone. `Fatal` and `Skip` apply only to a batch
     of one, and otherwise count as a failed attempt.
     """
+
+    @property
+    def db(self) -> Db:
+        """The transaction of all items, for a `Batch[YourEvent, AsyncSession]`; see `Cx.db`.
+
+        After `Item.fail`, it is rolled back, and the handler is called again without that item.
+        """
+        return self[0].db
 
 
 def add_event_fields(record: logging.LogRecord) -> bool:

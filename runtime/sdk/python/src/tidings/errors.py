@@ -15,6 +15,10 @@ class ServiceError(TidingsError):
     """A service is not running, or has kept crashing for longer than its `escalate_after`."""
 
 
+class TransactionError(TidingsError):
+    """A database transaction is missing, has ended too early, or lacks the tables of tidings."""
+
+
 class UnreadableState(TidingsError):
     """A stored state has a newer version than this program, or does not fit its type."""
 
@@ -38,7 +42,10 @@ class Refused(TidingsError):
 
 
 class Unavailable(TidingsError):
-    """No node has confirmed a request in time.
+    """No node has confirmed a request in time, or another dependency is down.
+
+    A handler can raise it too. Its event then comes again every few seconds and uses no attempt,
+    however long that lasts, and `tidings status` shows the message.
 
     Attributes:
         is_outcome_unknown: A node may have carried out the request.

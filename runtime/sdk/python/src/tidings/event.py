@@ -1,12 +1,15 @@
 """Event types are Pydantic models with a topic, a name and a key."""
 
 import json
+import secrets
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
 from types import EllipsisType
 from typing import Any, ClassVar, Generic, TypeVar
+from uuid import UUID
 
 from msgspec import Raw
 from pydantic import BaseModel, ConfigDict, TypeAdapter
@@ -161,6 +164,12 @@ def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] |
     if headers:
         new.headers = list(headers.items())
     return new
+
+
+def new_id() -> str:
+    """A UUIDv7, whose time lets `tidings event` find old events. Python has one only from 3.14."""
+    high = (time.time_ns() // 1_000_000) << 16 | 0x7000 | secrets.randbits(12)
+    return str(UUID(int=high << 64 | 0b10 << 62 | secrets.randbits(62)))
 
 
 def _key_of(event: Event, declared: Declaration) -> str | None:

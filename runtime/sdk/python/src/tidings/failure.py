@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pydantic import ValidationError
 
 from .duration import Duration, millis
+from .errors import Unavailable
 
 _MESSAGE_CHARS_MAX = 2000
 _CAUSES_MAX = 5
@@ -47,13 +48,19 @@ class FinalError:
 
 def describe(error: BaseException) -> str:
     """The error and its causes in one line, as operators see it."""
-    parts: list[str] = []
-    cause: BaseException | None = error
-    while cause is not None and len(parts) < _CAUSES_MAX:
-        parts.append(_describe_one(cause))
-        cause = cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__
+    parts = map(_describe_one, causes(error))
     # A file name can bring half of a surrogate pair into a message, which JSON cannot hold.
     return ": ".join(parts)[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+
+
+def causes(error: BaseException) -> list[BaseException]:
+    """The error and its first few causes."""
+    chain: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and len(chain) < _CAUSES_MAX:
+        chain.append(cause)
+        cause = cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause.__cause__
+    return chain
 
 
 def _describe_one(error: BaseException) -> str:
@@ -66,4 +73,4 @@ def _describe_one(error: BaseException) -> str:
     name, text = type(error).__name__, str(error)
     if not text:
         return name
-    return text if isinstance(error, Fatal | Skip | RetryIn) else f"{name}: {text}"
+    return text if isinstance(error, Fatal | Skip | RetryIn | Unavailable) else f"{name}: {text}"

@@ -8,6 +8,7 @@ from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE
 from .cx import Cx
 from .duration import Duration, millis
 from .errors import PlanError
+from .postgres import Postgres
 from .state import StateType
 from .supervision import Resource, Restart
 
@@ -126,6 +127,8 @@ class Plan:
     group: str
     workers: int
     state_type: StateType | None
+    database: Postgres | None
+    propagate: list[str]
     escalate_after: float
     options: dict[str, object]
     handlers: list[Handler] = field(default_factory=list)
@@ -181,6 +184,7 @@ class Plan:
             )
         return self.options | {
             "workers": self.workers,
+            "propagate": self.propagate,
             "state_version": self.state_type.version if self.state_type else None,
             "handlers": [
                 {

@@ -23,8 +23,10 @@ async def tidings_node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StartNo
     """
     async with AsyncExitStack() as nodes:
 
-        async def start(*services: Runnable, repeat_every_event: bool = False) -> TestNode:
-            node = await TestNode.start(repeat_every_event=repeat_every_event)
+        async def start(
+            *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+        ) -> TestNode:
+            node = await TestNode.start(repeat_every_event=repeat_every_event, outbox=outbox)
             nodes.push_async_callback(node.close)
             monkeypatch.setenv("TIDINGS_CLIENT__SERVER", node.url)
             for name in ("TIDINGS_CLIENT__TOKEN", "TIDINGS_CREDENTIAL", "TIDINGS_CREDENTIAL_FILE"):

@@ -20,6 +20,7 @@ from .event import AnyEvent, Event, RawEvent, Tick, Timer, declaration_of
 from .failure import describe
 from .instance import lifespan
 from .plan import Batching, Function, Handler, HandlerOptions, Hook, Limit, Plan, Retry, Schedule
+from .postgres import AsyncTransaction, Postgres
 from .state import State, StateType
 from .supervision import Resource, Restart, Value
 
@@ -40,6 +41,7 @@ class Service(Generic[State]):
     Args:
         group: The durable name under which the cluster keeps positions, state and dead letters.
         workers: The number of keys that this process handles concurrently, from 1 to 1,024.
+        database: Gives each handler a transaction in `cx.db`, which commits once for each event.
         state: Gives each key a state of this type, which can be any type that Pydantic knows.
         initial: Makes the state of a new key. The default calls `state` without arguments.
         version: Raise it whenever the type of the state changes. An older process never gets
@@ -65,6 +67,7 @@ class Service(Generic[State]):
         group: str,
         *,
         workers: int = 8,
+        database: Postgres | None = None,
         state: type[State] | None = None,
         initial: Callable[[], State] | None = None,
         version: int = 1,
@@ -82,6 +85,8 @@ class Service(Generic[State]):
     ) -> None:
         if not re.fullmatch(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*", group):
             raise PlanError(f"the group {group!r} may have only a-z, 0-9, _, - and single dots")
+        if database is not None:
+            _check_database(group, database, state is not None, broadcast)
         self.group = group
         self.state_type: StateType[State] | None = None
         if state is not None:
@@ -92,7 +97,6 @@ class Service(Generic[State]):
         options: dict[str, object] = {
             "from": start,
             "broadcast": broadcast,
-            "propagate": _names(propagate),
             "ignore": _names(ignore),
         }
         if limit:
@@ -102,7 +106,15 @@ class Service(Generic[State]):
             options["limit_per_key_prefix"] = {"separator": separator, **asdict(tenant_limit)}
         if batch:
             options["batch"] = {"size": batch.size, "wait_ms": millis(batch.wait)}
-        self._plan = Plan(group, workers, self.state_type, seconds(escalate_after), options)
+        self._plan = Plan(
+            group,
+            workers,
+            self.state_type,
+            database,
+            _names(propagate),
+            seconds(escalate_after),
+            options,
+        )
         self._defaults = HandlerOptions(timeout=timeout, retry=retry or Retry())
         self._consumer: Consumer | None = None
 
@@ -242,7 +254,9 @@ class Service(Generic[State]):
             raise PlanError(f"annotate the first parameter of {name_of(reaction)} with its event")
         if model in self._plan.reactions:
             raise PlanError(f"{self.group} has two reactions to dead letters of {model.__name__}")
-        self._open_plan().reactions[model] = bind(reaction, _REACTION_FORMS)
+        bound = bind(reaction, _REACTION_FORMS)
+        self._check_fits_database(bound)
+        self._open_plan().reactions[model] = bound
         return reaction
 
     def around(self, hook: _Hook) -> _Hook:
@@ -325,20 +339,52 @@ class Service(Generic[State]):
             raise ServiceError(f"{self.group} is not running; start it, or use a tidings.Client")
         return self._consumer.process.client
 
+    @overload
     async def publish(
         self,
         event: Event | RawEvent,
         *,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Published:
-        """Publishes an event with `client`, for example in a route of the web server."""
-        return await self.client.publish(event, id=id, headers=headers)
+    ) -> Published: ...
+
+    @overload
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: AsyncTransaction,
+    ) -> str: ...
+
+    async def publish(
+        self,
+        event: Event | RawEvent,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        within: Any = ...,
+    ) -> Published | str:
+        """Publishes an event with `client`, for example in a route of the web server.
+
+        With `within`, the event is published if that transaction commits.
+        """
+        return await self.client.publish(event, id=id, headers=headers, within=within)
 
     def _open_plan(self) -> Plan:
         if self._consumer:
             raise PlanError(f"{self.group} cannot be changed while it runs")
         return self._plan
+
+    def _check_fits_database(self, function: Function) -> None:
+        # A decorator can hide an `async def` behind a plain function.
+        is_async = function.is_async or inspect.iscoroutinefunction(inspect.unwrap(function.call))
+        if (database := self._plan.database) and database.is_async != is_async:
+            kind, form = ("blocks", "def") if is_async else ("is asynchronous", "async def")
+            raise PlanError(
+                f"the database of {self.group} {kind}, so write `{form} {name_of(function.call)}`"
+            )
 
     def _handler(
         self,
@@ -351,6 +397,7 @@ class Service(Generic[State]):
     ) -> Handler:
         if unknown := options.keys() - HandlerOptions.__optional_keys__:
             raise PlanError(f"a handler has no option {min(unknown)!r}")
+        self._check_fits_database(function)
         options = self._defaults | options
         timeout = seconds(options["timeout"])
         if timeout <= 0:
@@ -361,6 +408,17 @@ class Service(Generic[State]):
 
 def _names(names: Iterable[str]) -> list[str]:
     return [names] if isinstance(names, str) else list(names)
+
+
+def _check_database(group: str, database: object, has_state: bool, is_broadcast: bool) -> None:
+    if not isinstance(database, Postgres):
+        raise PlanError(f"write database=tidings.Postgres(...) for {group}")
+    if has_state:
+        raise PlanError(
+            f"{group} cannot have both a database and keyed state, which cannot commit together"
+        )
+    if is_broadcast:
+        raise PlanError(f"{group} cannot broadcast, because each event changes its database once")
 
 
 def _check_initial(group: str, state_type: StateType) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -19,7 +20,7 @@ from ._threads import background_loop
 from ._transport import Body
 from ._wire import Delivery, Response, StoredEvent
 from .client import AsyncClient, Group
-from .cx import Cx, Scope
+from .cx import Cx, Db, Scope
 from .duration import Duration, millis
 from .errors import Refused, ServiceError
 from .event import AnyEvent, Event, RawEvent, declaration_of
@@ -83,18 +84,25 @@ class TestNode(AsyncClient):
         super().__init__(server=url, token="", ca_file="")
         self.url = url
         self._repeats_every_event = repeats_every_event
+        self._has_outbox = False
         self._node = AsyncExitStack()
         self._instances = AsyncExitStack()
 
     @classmethod
-    async def start(cls, *services: Runnable, repeat_every_event: bool = False) -> Self:
+    async def start(
+        cls, *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+    ) -> Self:
         """Starts a node and the services, and waits until they are ready.
 
         With `repeat_every_event`, each handler is called twice and its first outcome is
         discarded, as after a crash. That reveals handlers that are not idempotent.
+
+        `outbox` is the URL of a database for tests, with the tables of `tidings outbox sql`. The
+        node relays its outbox, after it has emptied those tables of the rows of earlier tests.
         """
         async with AsyncExitStack() as stack:
-            node = cls(await stack.enter_async_context(_serve()), repeat_every_event)
+            node = cls(await stack.enter_async_context(_serve(outbox)), repeat_every_event)
+            node._has_outbox = outbox is not None
             stack.push_async_callback(node.stop_services)
             if services:
                 await node.start_services(*services)
@@ -140,7 +148,12 @@ class TestNode(AsyncClient):
         await self.advance()
 
     async def published(self, model: type[_Event]) -> list[_Event]:
-        """All stored events of a type in order, including emitted events."""
+        """All stored events of a type in order, including emitted events.
+
+        A node with an outbox first waits until it has relayed all rows and settled their events.
+        """
+        if self._has_outbox:
+            await self.wait_until_settled()
         declared = declaration_of(model)
         path = f"/v1/topics/{declared.topic}/events?limit=10000"
         try:
@@ -186,11 +199,13 @@ class TestNode(AsyncClient):
 class StartNode(Protocol):
     """The type of the fixture `tidings_node`."""
 
-    async def __call__(self, *services: Runnable, repeat_every_event: bool = False) -> TestNode:
+    async def __call__(
+        self, *services: Runnable, repeat_every_event: bool = False, outbox: str | None = None
+    ) -> TestNode:
         """Starts a node that ends with the test; see `TestNode.start`."""
 
 
-class TestCx(Cx[State]):
+class TestCx(Cx[State, Db]):
     """A context with which a test calls a handler directly, without a node.
 
     Example:
@@ -209,6 +224,7 @@ class TestCx(Cx[State]):
         self,
         *,
         state: State | None = None,
+        db: Db | None = None,
         key: str = "",
         event_id: str | None = None,
         event_type: str = "test.v1",
@@ -230,7 +246,7 @@ class TestCx(Cx[State]):
             fence=1,
             run=0,
         )
-        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, set()))
+        super().__init__(delivery, Scope("test", None, 0, lambda _name: True, set(), db))
         if state is not None:
             self._state = state
         self.emitted: list[Event | RawEvent] = []
@@ -290,16 +306,18 @@ async def _advance(url: str, ms: int, wait_ms: int) -> None:
 
 
 @asynccontextmanager
-async def _serve() -> AsyncIterator[str]:
+async def _serve(outbox: str | None) -> AsyncIterator[str]:
     """Runs a node, and yields its URL. The node ends when its standard input closes."""
     name = os.getenv("TIDINGS_BIN") or "tidings"
     binary = shutil.which(name)
     if binary is None:
         raise ServiceError(f"{name} was not found; put tidings on the PATH, or set TIDINGS_BIN")
     env = {name: value for name, value in os.environ.items() if not name.startswith("TIDINGS_")}
+    # A URL of SQLAlchemy names its driver.
+    options = [] if outbox is None else ["--outbox", re.sub(r"^(\w+)\+\w+:", r"\1:", outbox)]
     pipe = asyncio.subprocess.PIPE
     node = await asyncio.create_subprocess_exec(
-        binary, "serve", "--test", stdin=pipe, stdout=pipe, env=env
+        binary, "serve", "--test", *options, stdin=pipe, stdout=pipe, env=env
     )
     assert node.stdin and node.stdout
     try:

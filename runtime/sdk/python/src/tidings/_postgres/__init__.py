@@ -1,0 +1,1 @@
+"""The inbox and the outbox in PostgreSQL. A driver is imported only when it is used."""

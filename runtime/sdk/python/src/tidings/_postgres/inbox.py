@@ -1,0 +1,251 @@
+"""Runs a handler call in a transaction, and acknowledges its events only after the commit."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from time import monotonic
+from typing import TypeAlias
+
+from msgspec import Raw
+
+from .._call import failed, outcome_of, released, timed_out
+from .._schemas import Schemas
+from .._stragglers import CLEAN_UP, Stragglers
+from .._wire import Delivery, Outcome
+from ..cx import Scope
+from ..errors import Unavailable
+from ..failure import causes
+from ..postgres import Postgres
+from . import outbox, sqlstate
+from .connection import Connection
+from .emitted import Emitter, InboxKey
+from .transaction import Transaction
+
+Handle: TypeAlias = Callable[[list[Delivery], Scope], Awaitable[list[Outcome]]]
+
+_CONFLICTS_MAX = 5
+# After a restart of the server, each idle connection of the pool fails once.
+_STALE_CONNECTIONS_MAX = 32
+_REPLY_BYTES_MAX = 64 * 1024
+_PATIENCE_MIN = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Inbox:
+    """The inbox of one service."""
+
+    database: Postgres
+    emitter: Emitter
+    schemas: Schemas
+    stragglers: Stragglers
+
+    def time_limit(self, timeout: float) -> float:
+        """`call` applies the timeout itself, and takes longer than this only in a blocked loop."""
+        return _patience(timeout) + timeout + 3 * CLEAN_UP
+
+    async def call(
+        self, handle: Handle, deliveries: list[Delivery], scope: Scope, timeout: float
+    ) -> list[Outcome]:
+        """Returns the outcomes in the order of the events."""
+        return await _Call(self, handle, deliveries, scope, timeout).run()
+
+
+class _Call:
+    """A task makes the transactions, and `run` keeps the time.
+
+    Only the handler is ever cancelled. All other waits end because the connection is cut, so the
+    task always gives its connection back.
+    """
+
+    def __init__(
+        self, inbox: Inbox, handle: Handle, deliveries: list[Delivery], scope: Scope, timeout: float
+    ) -> None:
+        self._inbox = inbox
+        self._handle = handle
+        self._deliveries = deliveries
+        self._scope = scope
+        self._timeout = timeout
+        self._events: dict[InboxKey, Delivery] = {}
+        for delivery in deliveries:
+            # The rest of a batch is released from the second copy of an event on.
+            if (
+                self._events.setdefault(InboxKey.of(scope.group, delivery), delivery)
+                is not delivery
+            ):
+                break
+        self._outcomes: dict[InboxKey, Outcome] = {}
+        self._deadline = monotonic() + _patience(timeout)
+        self._has_started = False
+        # The task, while it is in the handler.
+        self._handler: asyncio.Task[object] | None = None
+        self._is_overdue = False
+        self._is_abandoned = False
+        self._has_own_timeout = False
+        self._connection: Connection | None = None
+
+    async def run(self) -> list[Outcome]:
+        task = asyncio.create_task(self._work())
+        try:
+            while not task.done() and (time_left := self._deadline - monotonic()) > 0:
+                await asyncio.wait([task], timeout=min(time_left, self._timeout))
+        except asyncio.CancelledError:
+            await self._abandon(task)
+            raise
+        if self._handler or self._is_overdue:
+            self._fail(lambda event: timed_out(event, self._scope, self._timeout))
+        elif error := task.result() if task.done() else Unavailable(self._describe_silence()):
+            self._fail(lambda event: outcome_of(error, event, self._scope))
+        outcomes = [self._outcomes.get(key) or released(it) for key, it in self._events.items()]
+        await self._abandon(task)
+        return outcomes + [released(event) for event in self._deliveries[len(outcomes) :]]
+
+    def _describe_silence(self) -> str:
+        if self._connection:
+            return "PostgreSQL does not answer, or another transaction holds a lock"
+        return "the pool has given no connection in time; PostgreSQL is down, or the pool too small"
+
+    def _fail(self, outcome: Callable[[Delivery], Outcome]) -> None:
+        self._outcomes |= {key: outcome(event) for key, event in self._open_events().items()}
+
+    async def _abandon(self, task: asyncio.Task[Exception | None]) -> None:
+        if task.done():
+            return
+        self._is_abandoned = True
+        if self._connection:
+            self._connection.cut()
+            if self._handler:
+                self._inbox.stragglers.add(self._deliveries, self._handler)
+                self._handler.cancel()
+            await asyncio.wait([task], timeout=CLEAN_UP)
+
+    def _open_events(self) -> dict[InboxKey, Delivery]:
+        """The events that have no outcome, and follow no failed event of their key."""
+        events, failed_keys = {}, set[str]()
+        for key, event in self._events.items():
+            outcome = self._outcomes.get(key)
+            if outcome is None and event.key not in failed_keys:
+                events[key] = event
+            elif outcome and outcome.outcome not in ("ack", "skip") and event.key:
+                failed_keys.add(event.key)
+        return events
+
+    async def _work(self) -> Exception | None:
+        """Returns the error of the events that have no outcome."""
+        n_conflicts = n_stale = 0
+        while (events := self._open_events()) and not self._is_abandoned:
+            try:
+                self._outcomes |= await self._use_connection(events)
+            except _Lost as error:
+                n_stale += 1
+                if self._has_started or n_stale == _STALE_CONNECTIONS_MAX:
+                    return error
+            except Exception as error:
+                if sqlstate.has(error, sqlstate.OUTAGE):
+                    return Unavailable(sqlstate.explain(error))
+                n_conflicts += 1
+                if not sqlstate.has(error, sqlstate.CONFLICT) or n_conflicts == _CONFLICTS_MAX:
+                    return error
+        return None
+
+    async def _use_connection(self, events: dict[InboxKey, Delivery]) -> dict[InboxKey, Outcome]:
+        try:
+            connection = self._connection = await self._inbox.database._connect()
+        except Exception as error:
+            raise Unavailable(f"cannot connect to PostgreSQL: {sqlstate.explain(error)}") from None
+        outcomes, failure = {}, None
+        try:
+            if not self._is_abandoned:
+                outcomes = await self._transact(connection, events)
+        except Exception as error:
+            failure = error
+        finally:
+            # After a failover, a connection may lead to a server that only reads.
+            is_alive = await connection.release(is_suspect=isinstance(failure, Unavailable))
+            self._connection = None
+        # Even `Fatal` and `Skip` may be the handler's answer to a lost connection.
+        if not is_alive and not self._has_own_timeout:
+            cause = f": {sqlstate.explain(failure)}" if failure else ""
+            raise _Lost(f"the connection to PostgreSQL was lost{cause}")
+        if failure:
+            raise failure
+        return outcomes
+
+    async def _transact(
+        self, connection: Connection, events: dict[InboxKey, Delivery]
+    ) -> dict[InboxKey, Outcome]:
+        """If an event fails, nothing commits, and the other events of its batch stay open."""
+        transaction = Transaction(connection)
+        await transaction.begin(self._timeout + CLEAN_UP)
+        repeats = await self._claim(transaction, events)
+        new = {key: event for key, event in events.items() if key not in repeats}
+        if not new or self._is_abandoned:
+            return repeats
+        scope = replace(self._scope, db=connection.lend(), on_error=self._note, emitted_types=set())
+        outcomes = dict(zip(new, await self._call_handler(list(new.values()), scope), strict=True))
+        rows = []
+        for key, outcome in outcomes.items():
+            try:
+                rows += self._take_emitted(outcome, new[key])
+            except (ValueError, OverflowError) as error:
+                reason = f"a node would refuse the result of the handler: {error}"
+                outcomes[key] = failed(new[key], scope, "dead_letter", reason)
+        if failures := {key: it for key, it in outcomes.items() if it.outcome != "ack"}:
+            return repeats | failures
+        await transaction.end_handler()
+        await transaction.emit(rows)
+        await transaction.reply(
+            {key: bytes(it.reply).decode() for key, it in outcomes.items() if it.reply}
+        )
+        await self._inbox.schemas.offer(*scope.emitted_types)
+        await connection.commit()
+        return repeats | outcomes
+
+    async def _claim(
+        self, transaction: Transaction, events: dict[InboxKey, Delivery]
+    ) -> dict[InboxKey, Outcome]:
+        """Returns the acks of the events that have been handled before."""
+        known = events.keys() - await transaction.claim(events)
+        for key, event in events.items():
+            # The last attempt may have committed after all, and then there is nothing to undo.
+            handled = key._replace(consumer_group=self._scope.group)
+            if event.given_up and await transaction.read([handled]):
+                known.add(key)
+        acks = {key: Outcome(events[key].topic, events[key].offset, "ack") for key in known}
+        if requests := [key for key in known if events[key].wants_reply]:
+            for key, reply in (await transaction.read(requests)).items():
+                acks[key].reply = Raw(reply) if reply else None
+        return acks
+
+    async def _call_handler(self, events: list[Delivery], scope: Scope) -> list[Outcome]:
+        if not self._has_started:
+            # The wait for a connection is not the fault of the handler.
+            self._has_started, self._deadline = True, monotonic() + self._timeout
+        self._handler = asyncio.current_task()
+        try:
+            outcomes = await self._handle(events, scope)
+        finally:
+            self._handler, self._is_overdue = None, monotonic() >= self._deadline
+        if self._is_overdue or self._is_abandoned:
+            raise TimeoutError
+        return outcomes
+
+    def _note(self, error: BaseException) -> None:
+        """Keeps a conflict or an outage from becoming the outcome of the handler."""
+        # SQLAlchemy closes a healthy connection whose query is cancelled.
+        self._has_own_timeout = any(isinstance(it, asyncio.CancelledError) for it in causes(error))
+        if sqlstate.has(error, sqlstate.CONFLICT + sqlstate.OUTAGE):
+            raise error
+
+    def _take_emitted(self, outcome: Outcome, cause: Delivery) -> list[outbox.Row]:
+        outbox.check_size("the reply", len(outcome.reply or b""), _REPLY_BYTES_MAX)
+        emitted, outcome.emit = outcome.emit or [], None
+        return outbox.to_rows(self._inbox.emitter.complete(emitted, cause, self._scope.now()))
+
+
+class _Lost(Unavailable):
+    """The connection has broken."""
+
+
+def _patience(timeout: float) -> float:
+    """The seconds that the pool and the server get before the handler starts."""
+    return max(timeout / 2, _PATIENCE_MIN)

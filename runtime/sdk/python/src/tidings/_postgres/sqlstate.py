@@ -1,0 +1,27 @@
+"""Sorts the errors of PostgreSQL by their codes, which are the same with all drivers."""
+
+from ..failure import causes, describe
+
+NO_TRANSACTION = ("25P01",)
+# A statement has failed earlier in the transaction.
+ABORTED = ("25P02",)
+# A serialization failure, and a deadlock.
+CONFLICT = ("40001", "40P01")
+# The classes of connections, exhausted resources and shutdowns. A malformed query is 08P01.
+OUTAGE = ("080", "53", "57P")
+# A missing table, schema or privilege.
+NOT_SET_UP = ("42P01", "3F000", "42501")
+# The classes of invalid values and exceeded limits.
+BAD_VALUE = ("22", "54")
+
+
+def has(error: BaseException, codes: tuple[str, ...]) -> bool:
+    return any(str(getattr(cause, "sqlstate", "")).startswith(codes) for cause in causes(error))
+
+
+def explain(error: BaseException) -> str:
+    """The cause of an error in a statement of the library, without that statement."""
+    cause = describe(getattr(error, "orig", None) or error).splitlines()[0]
+    if has(error, NOT_SET_UP):
+        return f"{cause}; `tidings outbox sql` prints the tables and the grants"
+    return cause

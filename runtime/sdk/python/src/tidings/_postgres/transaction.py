@@ -1,0 +1,94 @@
+"""The statements that come before and after a handler in its transaction."""
+
+from collections.abc import Iterable, Mapping
+
+from ..duration import millis
+from ..errors import TransactionError, Unavailable
+from . import outbox, sqlstate
+from .connection import Connection, Rows
+from .emitted import InboxKey
+
+# The timeouts free the locks of a process that hangs. An acknowledged commit must survive a crash.
+_CONFIGURE = """
+select set_config('idle_in_transaction_session_timeout', ms, true),
+    case when current_setting('statement_timeout') = '0'
+        then set_config('statement_timeout', ms, true) end,
+    case when current_setting('synchronous_commit') = 'off'
+        then set_config('synchronous_commit', 'on', true) end
+from cast($1 as text) as ms"""
+# A commit evaluates this cursor and fails, so nobody can commit the inbox row without the emitted
+# events. Closing the cursor succeeds only in the same transaction, and only if that has not failed.
+_GUARD = """
+declare tidings_guard cursor with hold for
+select ('a handler must not commit; tidings does that' || left(random()::text, 0))::int"""
+_CLOSE_GUARD = "close tidings_guard"
+
+_KEY = "consumer_group, topic, source, id"
+_GIVEN = "json_populate_recordset(null::tidings.inbox, cast($1 as text)::json) as given"
+# The order keeps two batches from waiting for each other.
+_CLAIM = f"""
+insert into tidings.inbox ({_KEY}) select {_KEY} from {_GIVEN} order by {_KEY}
+on conflict do nothing returning {_KEY}"""
+_READ = f"select {_KEY}, inbox.reply::text from tidings.inbox join {_GIVEN} using ({_KEY})"
+_REPLY = f"""
+update tidings.inbox set reply = (given.reply #>> '{{}}')::json from {_GIVEN}
+where (inbox.consumer_group, inbox.topic, inbox.source, inbox.id)
+    = (given.consumer_group, given.topic, given.source, given.id)"""
+_EMIT = f"with emitted as ({outbox.INSERT}) select name from tidings.relay"
+
+_TIMEOUT_MS_MAX = 2**31 - 1
+
+
+class Transaction:
+    """Its methods raise `Unavailable` for each error that is not the fault of the event."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    async def begin(self, timeout: float) -> None:
+        await self._query(_CONFIGURE, str(min(millis(timeout), _TIMEOUT_MS_MAX)))
+        if not self._connection.is_in_transaction:
+            raise Unavailable("the engine has the isolation level AUTOCOMMIT; choose another level")
+        await self._query(_GUARD)
+
+    async def claim(self, keys: Iterable[InboxKey]) -> set[InboxKey]:
+        """Returns the new keys. It waits for other transactions that have claimed them."""
+        rows = await self._query(_CLAIM, outbox.to_json([key._asdict() for key in keys]))
+        return {InboxKey(*row) for row in rows}
+
+    async def read(self, keys: Iterable[InboxKey]) -> dict[InboxKey, str | None]:
+        """The keys that the inbox has, with the JSON of their replies."""
+        rows = await self._query(_READ, outbox.to_json([key._asdict() for key in keys]))
+        return {InboxKey(*key): reply for *key, reply in rows}
+
+    async def end_handler(self) -> None:
+        """Proves that the handler has left the transaction alive. An error is its fault."""
+        try:
+            await self._connection.flush()
+            await self._connection.query(_CLOSE_GUARD)
+        except Exception as error:
+            if sqlstate.has(error, sqlstate.ABORTED):
+                raise TransactionError(
+                    "the handler has caught an SQL error, which has aborted its transaction; "
+                    "run such a statement in a savepoint"
+                ) from None
+            raise
+
+    async def emit(self, rows: list[outbox.Row]) -> None:
+        if rows and not await self._query(_EMIT, outbox.to_json(rows)):
+            raise Unavailable(
+                "no relay would publish the emitted events; add [outbox.NAME] for this database "
+                "to the settings of the nodes, or give a test node the argument `outbox`"
+            )
+
+    async def reply(self, replies: Mapping[InboxKey, str]) -> None:
+        if rows := [key._asdict() | {"reply": reply} for key, reply in replies.items()]:
+            await self._query(_REPLY, outbox.to_json(rows))
+
+    async def _query(self, sql: str, parameter: str | None = None) -> Rows:
+        try:
+            return await self._connection.query(sql, parameter)
+        except Exception as error:
+            if sqlstate.has(error, sqlstate.BAD_VALUE + sqlstate.CONFLICT):
+                raise
+            raise Unavailable(sqlstate.explain(error)) from None
