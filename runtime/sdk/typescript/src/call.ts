@@ -1,7 +1,7 @@
 // One call of a handler, from decoding its events to their outcomes.
 
 import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
-import { DataError, Fatal, RetryIn, Skip, describe } from "./errors.js";
+import { DataError, Fatal, RetryIn, Skip, Unavailable, describe } from "./errors.js";
 import { copy } from "./json.js";
 import type { Handler, Plan } from "./plan.js";
 import type { LeasedEvent, Outcome, StoredState } from "./protocol.js";
@@ -11,6 +11,24 @@ import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
 
 export const RELEASE: Outcome = { outcome: "release" };
+
+export interface CallHost extends Host {
+  readonly plan: Plan;
+  readonly stragglers: Stragglers;
+}
+
+/** A call with or without a transaction, as its run sees it. */
+export type Work = Pick<
+  Call,
+  "handler" | "events" | "startedAt" | "deadline" | "start" | "cancel" | "timeOut"
+>;
+
+/** The transaction around a call. */
+interface TransactionView {
+  readonly db: unknown;
+  /** Whether the database is at fault, so that the transaction decides the outcome. */
+  takesError(error: unknown): boolean;
+}
 
 export class Call implements CallView {
   readonly startedAt = monotonicMs();
@@ -26,10 +44,15 @@ export class Call implements CallView {
   #inner: Set<Promise<unknown>> | undefined;
 
   constructor(
-    private readonly host: Host & { readonly plan: Plan; readonly stragglers: Stragglers },
+    private readonly host: CallHost,
     readonly handler: Handler,
     readonly events: readonly LeasedEvent[],
+    private readonly transaction?: TransactionView,
   ) {}
+
+  get db(): unknown {
+    return this.transaction?.db;
+  }
 
   /** Created on demand, because it costs more than a small handler. */
   get signal(): AbortSignal {
@@ -83,7 +106,7 @@ export class Call implements CallView {
     const error = `the handler has exceeded its timeout of ${this.handler.timeoutMs} ms`;
     this.cancel(new DOMException(error, "TimeoutError"));
     return this.#parts.map((part) =>
-      part instanceof Delivery ? this.#failed(part.event, "timeout", error) : part,
+      part instanceof Delivery ? failed(this.host, part.event, "timeout", error) : part,
     );
   }
 
@@ -104,7 +127,7 @@ export class Call implements CallView {
     try {
       delivery.data = dataOf(event, this.handler.type?.data);
     } catch (error) {
-      return this.#failed(event, "undecodable", describe(error));
+      return failed(this.host, event, "undecodable", describe(error));
     }
     const codec = this.host.plan.state;
     if (!codec || event.given_up) return delivery;
@@ -113,7 +136,7 @@ export class Call implements CallView {
       delivery.state = codec.decode(this.#stateBefore);
       return delivery;
     } catch (error) {
-      return this.#failed(event, "unreadable_state", describe(error));
+      return failed(this.host, event, "unreadable_state", describe(error));
     }
   }
 
@@ -164,28 +187,41 @@ export class Call implements CallView {
       if (changed !== undefined) outcome.state = changed;
       return outcome;
     } catch (error) {
-      return this.#failed(event, "dead_letter", `cannot store the state: ${describe(error)}`);
+      return failed(this.host, event, "dead_letter", `cannot store the state: ${describe(error)}`);
     }
   }
 
-  /** The error of a whole batch does not say which event is to blame, so it settles none. */
   #outcomeOf(event: LeasedEvent, error: unknown, isToBlame: boolean): Outcome {
-    if (error instanceof RetryIn)
-      return { outcome: "retry", error: describe(error), delay_ms: error.delayMs };
-    if (error instanceof Skip && isToBlame) return { outcome: "skip", error: describe(error) };
-    return this.#failed(
-      event,
-      error instanceof Fatal && isToBlame ? "dead_letter" : "retry",
-      error,
-    );
+    if (this.transaction?.takesError(error)) return RELEASE;
+    return outcomeOf(this.host, event, error, isToBlame);
   }
+}
 
-  #failed(event: LeasedEvent, outcome: Outcome["outcome"], thrown: unknown): Outcome {
-    const error = describe(thrown);
-    const stack = thrown instanceof Error ? thrown.stack : undefined;
-    logOf(this.host, event).warn("the attempt has failed", { outcome, error, stack });
-    return { outcome, error };
-  }
+/** The error of a whole batch does not say which event is to blame, so it settles none. */
+export function outcomeOf(
+  host: Host,
+  event: LeasedEvent,
+  error: unknown,
+  isToBlame: boolean,
+): Outcome {
+  if (error instanceof RetryIn)
+    return { outcome: "retry", error: describe(error), delay_ms: error.delayMs };
+  if (error instanceof Unavailable) return failed(host, event, "unavailable", describe(error));
+  if (error instanceof Skip && isToBlame) return { outcome: "skip", error: describe(error) };
+  return failed(host, event, error instanceof Fatal && isToBlame ? "dead_letter" : "retry", error);
+}
+
+/** Logs a failure, and returns its outcome. */
+export function failed(
+  host: Host,
+  event: LeasedEvent,
+  outcome: Outcome["outcome"],
+  thrown: unknown,
+): Outcome {
+  const error = describe(thrown);
+  const stack = thrown instanceof Error ? thrown.stack : undefined;
+  logOf(host, event).warn("the attempt has failed", { outcome, error, stack });
+  return { outcome, error };
 }
 
 function dataOf({ data, data_base64 }: LeasedEvent, schema: Schema | undefined): unknown {

@@ -4,6 +4,8 @@ import { AskError, RequestError } from "./errors.js";
 import { type EventFields, type EventType, encodeEvent, newEventId } from "./event.js";
 import { type Json, stringify, toJson } from "./json.js";
 import { Permits } from "./permits.js";
+import type { PgClient } from "./postgres.js";
+import * as outbox from "./postgres/outbox.js";
 import { type NewEvent, type PublishResponse, route } from "./protocol.js";
 import { Registry } from "./registry.js";
 import { type Input, type Output, type Schema, decode } from "./schema.js";
@@ -36,6 +38,11 @@ export interface CallOptions {
 }
 
 export interface PublishOptions extends EventFields, CallOptions {}
+
+export interface WithinOptions extends EventFields {
+  /** A client of `pg` on which you have run `begin`. */
+  within: PgClient;
+}
 
 /** A stored event. */
 export interface Published {
@@ -94,13 +101,37 @@ export class Client {
     this.#registry = new Registry(this.transport);
   }
 
-  /** Publishes an event, and resolves when it is on disk. Calls that overlap have no order. */
-  async publish<Data extends Schema>(
+  /**
+   * Writes an event into the outbox, and returns its id. The event is published if the transaction commits. This
+   * also works while no node answers.
+   *
+   * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
+   */
+  publish<Data extends Schema>(
     type: EventType<Data>,
     data: Input<Data>,
-    options: PublishOptions = {},
-  ): Promise<Published> {
-    return this.#publishOne(await this.#prepare(type, [encodeEvent(type, data, options)], options));
+    options: WithinOptions,
+  ): Promise<string>;
+  /** Publishes an event, and resolves when it is on disk. Calls that overlap have no order. */
+  publish<Data extends Schema>(
+    type: EventType<Data>,
+    data: Input<Data>,
+    options?: PublishOptions,
+  ): Promise<Published>;
+  async publish(
+    type: EventType,
+    data: unknown,
+    options: PublishOptions | WithinOptions = {},
+  ): Promise<Published | string> {
+    const event = encodeEvent(type, data, options);
+    if (!("within" in options))
+      return this.#publishOne(await this.#prepare(type, [event], options));
+    event.id ??= newEventId();
+    injectTrace(event);
+    await outbox.write(options.within, outbox.toRows([event]));
+    this.#registry.offerUntilAnswered(type);
+    await this.#registry.waitBriefly();
+    return event.id;
   }
 
   /** Publishes any JSON to any topic. Only the node checks it. */
@@ -209,6 +240,7 @@ export class Client {
 
   /** Closes the open connections. A later call opens new ones. */
   close(): void {
+    this.#registry.close();
     this.transport.close();
   }
 
@@ -217,6 +249,7 @@ export class Client {
   }
 
   #publication(topic: string, events: NewEvent[], options: CallOptions): Publication {
+    if ("within" in options) throw new TypeError("only publish takes the option within");
     const ids = events.map((event) => (event.id ??= newEventId()));
     events.forEach(injectTrace);
     const path = route`/v1/topics/${topic}/events`;

@@ -59,6 +59,18 @@ export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
   emit<Data extends Schema>(type: EventType<Data>, data: Input<Data>, options?: EmitOptions): void;
 }
 
+/** The part of a context that the option `database` adds. */
+export interface HasDb<Db> {
+  /**
+   * The transaction of this call, which commits with the emitted events if the call succeeds. A handler that
+   * begins, commits or rolls back, or catches an SQL error outside a savepoint, has failed.
+   */
+  readonly db: Db;
+}
+
+/** The context of a handler of a service with a database: `DbCx<PoolClient>`. */
+export interface DbCx<Db, Resources = {}> extends Cx<Resources>, HasDb<Db> {}
+
 /** The context of a handler of a stateful service. All its changes are committed with the ack, or not at all. */
 export interface StateCx<State, Resources = {}> extends Cx<Resources> {
   /** The state of this key. Change it in place, or assign a new value. */

@@ -26,6 +26,7 @@ export interface Host {
 /** The handler call, as its deliveries see it. */
 export interface CallView {
   readonly signal: AbortSignal;
+  readonly db: unknown;
   readonly nEvents: number;
   readonly hasReturned: boolean;
   readonly replySchema: Schema | undefined;
@@ -59,6 +60,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
   get signal() {
     return this.#call.signal;
+  }
+  get db() {
+    return this.#call.db;
   }
   get nEvents() {
     return this.#call.nEvents;

@@ -24,6 +24,19 @@ export class RetryIn extends Error {
   }
 }
 
+/**
+ * Thrown by a handler whose dependency is down: the event comes again every few seconds and uses no attempt,
+ * however long that lasts. `tidings status` shows the message.
+ */
+export class Unavailable extends Error {
+  override readonly name = "Unavailable";
+}
+
+/** A database transaction is missing, has ended too early, or lacks the tables of tidings. */
+export class TransactionError extends Error {
+  override readonly name = "TransactionError";
+}
+
 /** The definition of a service contradicts itself or exceeds a limit. */
 export class PlanError extends Error {
   override readonly name = "PlanError";
@@ -95,11 +108,20 @@ const CAUSES_MAX = 8;
 /** The text that operators see for anything thrown: its message, followed by its causes. */
 export function describe(thrown: unknown): string {
   let text = messageOf(thrown);
-  for (let depth = 0; depth < CAUSES_MAX && thrown instanceof Error; depth++) {
-    thrown = thrown instanceof AggregateError ? thrown.errors[0] : thrown.cause;
-    if (thrown !== undefined && !text.includes(messageOf(thrown))) text += `: ${messageOf(thrown)}`;
+  for (const message of causes(thrown).map(messageOf)) {
+    if (!text.includes(message)) text += `: ${message}`;
   }
   return text.slice(0, ERROR_CHARS_MAX).toWellFormed();
+}
+
+/** Anything thrown, and its first few causes. */
+export function causes(thrown: unknown): unknown[] {
+  const chain = [thrown];
+  while (chain.length <= CAUSES_MAX && thrown instanceof Error) {
+    thrown = thrown instanceof AggregateError ? thrown.errors[0] : thrown.cause;
+    if (thrown !== undefined) chain.push(thrown);
+  }
+  return chain;
 }
 
 function messageOf(thrown: unknown): string {

@@ -3,9 +3,17 @@
 /// <reference types="node" preserve="true" />
 
 export { Client } from "./client.js";
-export type { CallOptions, Published, PublishOptions, RawEvent, Scheduled } from "./client.js";
+export type {
+  CallOptions,
+  Published,
+  PublishOptions,
+  RawEvent,
+  Scheduled,
+  WithinOptions,
+} from "./client.js";
 export type {
   Cx,
+  DbCx,
   EmitOptions,
   GivenUp,
   HookCx,
@@ -16,7 +24,17 @@ export type {
   Tick,
   Timer,
 } from "./cx.js";
-export { AskError, DataError, Fatal, PlanError, RequestError, RetryIn, Skip } from "./errors.js";
+export {
+  AskError,
+  DataError,
+  Fatal,
+  PlanError,
+  RequestError,
+  RetryIn,
+  Skip,
+  TransactionError,
+  Unavailable,
+} from "./errors.js";
 export { event } from "./event.js";
 export type { DataOf, EventFields, EventOptions, EventType } from "./event.js";
 export { run, start } from "./instance.js";
@@ -31,6 +49,8 @@ export type {
   StatelessOptions,
   TaskOptions,
 } from "./options.js";
+export { postgres } from "./postgres.js";
+export type { PgClient, Postgres } from "./postgres.js";
 export type { Input, Output, Schema } from "./schema.js";
 export { service } from "./service.js";
 export type { AnyService, CronOptions, HandlerOptions, Service } from "./service.js";

@@ -12,6 +12,7 @@ const ENDINGS: Record<Outcome["outcome"], string> = {
   ack: "done",
   skip: "done",
   retry: "again",
+  unavailable: "again",
   timeout: "again",
   unreadable_state: "again",
   dead_letter: "dead",

@@ -9,7 +9,7 @@ export type Json = null | boolean | number | bigint | string | Json[] | { [name:
 const DEPTH_MAX = 127;
 /** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
 const EXPONENT_FROM = 1e21;
-const LONG_NUMBER = /[\s:,[]-?\d{16}/;
+const LONG_NUMBER = /(?:^|[\s:,[])-?\d{16}/;
 
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
 

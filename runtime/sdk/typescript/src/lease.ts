@@ -6,18 +6,18 @@ import { logOf } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
 import { stringify } from "./json.js";
 import { type LeaseResponse, type LeasedEvent, type ReportResponse, route } from "./protocol.js";
-import type { Registry } from "./registry.js";
 import { type Finished, RUN_MS_MAX, Run, type RunHost, type RunOwner } from "./run.js";
 import { endsWithin, monotonicMs, sleep } from "./time.js";
 import { type Cursor, PATIENCE_MS, type Transport } from "./transport.js";
 import type { Slot, Watchdog } from "./watchdog.js";
 
 const HEARTBEAT_MS = 1_000;
+/** A reaction that is unavailable comes again at once, so its outcome waits this long. */
+const REACTION_PAUSE_MS = 500;
 const REPORT_BYTES_MAX = 1_000_000;
 
 export interface LeaseHost extends RunHost {
   readonly transport: Transport;
-  readonly registry: Registry;
   readonly watchdog: Watchdog;
   remove(lease: Lease): void;
 }
@@ -117,6 +117,7 @@ export class Lease implements RunOwner {
     do {
       // The previous schema of an emitted type might refuse the event.
       if (registry.pending.size > 0) await endsWithin(HEARTBEAT_MS, Promise.all(registry.pending));
+      if (this.#queue.some(isUnavailableReaction)) await sleep(REACTION_PAUSE_MS);
       const outcomes = this.#encodeReport();
       const body = `{"outcomes":[${outcomes.join(",")}]}`;
       this.#reportedAt = monotonicMs();
@@ -189,4 +190,8 @@ export class Lease implements RunOwner {
   #logRefusal(event: LeasedEvent, error: string): void {
     logOf(this.host, event).warn("the node has refused the result of the handler", { error });
   }
+}
+
+function isUnavailableReaction({ event, outcome }: Finished): boolean {
+  return event.given_up !== undefined && outcome.outcome === "unavailable";
 }

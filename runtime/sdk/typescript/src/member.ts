@@ -104,8 +104,9 @@ export class Member implements LeaseHost {
     const { broadcast, from, handlers } = this.#declared;
     if (broadcast && from !== "latest") journal?.addReplay(this.group);
     for (const { topic = `tidings.timers.${this.group}`, type = "*", schedule } of handlers) {
-      if (schedule) journal?.addHandler(this.group, `tidings.schedules.${this.group}`, tickType(schedule));
-else journal?.addHandler(this.group, topic, type);
+      if (schedule)
+        journal?.addHandler(this.group, `tidings.schedules.${this.group}`, tickType(schedule));
+      else journal?.addHandler(this.group, topic, type);
     }
     const opening = new AbortController();
     await Promise.all([

@@ -5,6 +5,7 @@ import type { Delivery } from "./delivery.js";
 import { PlanError } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Limit, Policy, Retry, StatelessOptions, TaskOptions } from "./options.js";
+import type { Postgres } from "./postgres.js";
 import { type LeasedEvent, TIMER_TYPE, type TimerData } from "./protocol.js";
 import type { StateCodec } from "./state.js";
 import { millis, optionalMillis } from "./time.js";
@@ -69,7 +70,12 @@ export class Plan {
     readonly group: string,
     readonly options: StatelessOptions,
     readonly state: StateCodec | undefined,
+    readonly database: Postgres | undefined,
   ) {
+    if (database && !database.pool) throw this.#error("write database: postgres(pool)");
+    if (database && state) throw this.#error("a database and keyed state cannot commit together");
+    if (database && options.broadcast)
+      throw this.#error("it cannot broadcast, because each event changes its database once");
     this.workers = this.#checkedCount("workers", options.workers ?? WORKERS_DEFAULT, WORKERS_MAX);
     this.batchSize = this.#checkedCount(
       "batch.size",
@@ -136,7 +142,10 @@ export class Plan {
         [...topics].map(([topic, handler]) => ({ topic, type, ...this.#rulesOf(handler) })),
       ),
       ...[...this.#catchAlls].map(([topic, handler]) => ({ topic, ...this.#rulesOf(handler) })),
-...[...this.#schedules.values()].map((handler) => ({ schedule: handler.schedule, ...this.#rulesOf(handler) })),
+      ...[...this.#schedules.values()].map((handler) => ({
+        schedule: handler.schedule,
+        ...this.#rulesOf(handler),
+      })),
       ...this.#timerRules(),
     ];
     return {

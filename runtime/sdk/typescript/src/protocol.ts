@@ -38,6 +38,7 @@ export interface LeasedEvent extends StoredEvent {
   run: number;
   state?: StoredState;
   given_up?: { reason: string; error: string };
+  wants_reply?: boolean;
 }
 
 export type TimerData = { name: string; due_ms: number };
@@ -68,6 +69,7 @@ export interface Outcome extends Effects {
     | "ack"
     | "skip"
     | "retry"
+    | "unavailable"
     | "timeout"
     | "dead_letter"
     | "undecodable"

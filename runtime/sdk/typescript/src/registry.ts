@@ -1,18 +1,27 @@
 // Registers the JSON Schemas of event types, so that the nodes can refuse wrong events.
 
+import { clearTimeout, setTimeout } from "node:timers";
 import { RequestError, describe } from "./errors.js";
 import type { EventType } from "./event.js";
 import { stringify } from "./json.js";
 import { jsonSchemaOf } from "./json-schema.js";
 import { route } from "./protocol.js";
-import { monotonicMs } from "./time.js";
+import { endsWithin, monotonicMs } from "./time.js";
 import type { Transport } from "./transport.js";
+
+/** How long transactions wait for the schema of a new type. */
+const BRIEF_MS = 1_000;
+const REPEAT_MS = 250;
 
 export class Registry {
   /** The running registrations of publishers' schemas. */
   readonly pending = new Set<Promise<void>>();
   /** For each schema, by topic and type. */
   readonly #offered = new WeakMap<object, Map<string, Promise<void>>>();
+  /** The types of the outbox that no node has answered for, by topic and type. */
+  readonly #unanswered = new Map<string, EventType>();
+  #repeat: NodeJS.Timeout | undefined;
+  #waitsUntil = 0;
 
   constructor(private readonly transport: Transport) {}
 
@@ -24,11 +33,30 @@ export class Registry {
     if (known) return known;
     const offered: Promise<void> = this.register(type).then((isFinal) => {
       this.pending.delete(offered);
-      if (!isFinal) offers.delete(name);
+      if (isFinal) this.#unanswered.delete(name);
+      else offers.delete(name);
+      if (this.#unanswered.size > 0) this.#repeatSoon();
     });
+    if (!this.#unanswered.has(name)) this.#waitsUntil = monotonicMs() + BRIEF_MS;
     this.pending.add(offered);
     this.#offered.set(type.data, offers.set(name, offered));
     return offered;
+  }
+
+  /** An event in the outbox is published without a further call, so its schema must not wait for one. */
+  offerUntilAnswered(type: EventType): void {
+    if (this.pending.has(this.offer(type)))
+      this.#unanswered.set(`${type.topic} ${type.type}`, type);
+  }
+
+  /** Lets new schemas arrive before a commit, but holds up no transactions while the nodes are down. */
+  async waitBriefly(): Promise<void> {
+    const restMs = this.#waitsUntil - monotonicMs();
+    if (this.pending.size > 0 && restMs > 0) await endsWithin(restMs, Promise.all(this.pending));
+  }
+
+  close(): void {
+    this.#unanswered.clear();
   }
 
   /** Registers a schema, with `group` as a consumer. Returns `false` if it is worth trying again. */
@@ -48,6 +76,13 @@ export class Registry {
       await this.#put(path, true, signal).catch(() => {});
       return true;
     }
+  }
+
+  /** The timer keeps no process alive. */
+  #repeatSoon(): void {
+    const repeat = () => this.#unanswered.forEach((type) => this.offer(type));
+    clearTimeout(this.#repeat);
+    if (this.pending.size === 0) this.#repeat = setTimeout(repeat, REPEAT_MS).unref();
   }
 
   async #put(path: string, schema: object | true, signal: AbortSignal | undefined): Promise<void> {

@@ -1,9 +1,10 @@
 // A run: the events that one worker handles in order, with the state that passes between them.
 
-import { Call, RELEASE } from "./call.js";
-import { type Host, logOf } from "./delivery.js";
+import { Call, type CallHost, RELEASE, type Work } from "./call.js";
+import { logOf } from "./delivery.js";
 import type { Journal } from "./journal.js";
-import type { Handler, Plan } from "./plan.js";
+import type { Handler } from "./plan.js";
+import { InboxCall } from "./postgres/inbox.js";
 import {
   type LeasedEvent,
   type Outcome,
@@ -11,15 +12,14 @@ import {
   TIMER_TYPE,
   type TimerData,
 } from "./protocol.js";
-import type { Stragglers } from "./stragglers.js";
+import type { Registry } from "./registry.js";
 import { monotonicMs } from "./time.js";
 
 /** After this time, a run gives its unstarted events back, so that a slow event holds up no other. */
 export const RUN_MS_MAX = 20;
 
-export interface RunHost extends Host {
-  readonly plan: Plan;
-  readonly stragglers: Stragglers;
+export interface RunHost extends CallHost {
+  readonly registry: Registry;
   readonly journal: Journal | undefined;
   readonly isRepeating: boolean;
 }
@@ -44,7 +44,7 @@ export class Run {
   #startedAt = Infinity;
   /** The index of the first unstarted event. */
   #next = 0;
-  #call: Call | undefined;
+  #call: Work | undefined;
   #finished: Finished[] = [];
   // The events of a key are adjacent, so only the latest key matters.
   #state: StoredState | undefined;
@@ -107,7 +107,7 @@ export class Run {
       const events = this.#take(handler);
       for (const started of events)
         this.host.journal?.start(this.host.group, this.#worker, started);
-      this.#begin(new Call(this.host, handler, events), this.host.isRepeating);
+      this.#begin(handler, events, this.host.isRepeating);
     }
   }
 
@@ -123,7 +123,11 @@ export class Run {
     return this.events.slice(first, this.#next);
   }
 
-  #begin(call: Call, isDiscarded: boolean): void {
+  #begin(handler: Handler, events: readonly LeasedEvent[], isDiscarded: boolean): void {
+    const { database } = this.host.plan;
+    const call: Work = database
+      ? new InboxCall(this.host, handler, events, database, this.owner)
+      : new Call(this.host, handler, events);
     this.#call = call;
     this.owner.holdUntil(call.deadline);
     const result = call.start(this.#state);
@@ -134,13 +138,13 @@ export class Run {
     });
   }
 
-  #returned(call: Call, outcomes: Outcome[], isDiscarded: boolean): void {
+  #returned(call: Work, outcomes: Outcome[], isDiscarded: boolean): void {
     if (call !== this.#call) return;
-    if (isDiscarded) this.#begin(new Call(this.host, call.handler, call.events), false);
+    if (isDiscarded) this.#begin(call.handler, call.events, false);
     else this.#end(call, outcomes);
   }
 
-  #end({ events, startedAt }: Call, outcomes: Outcome[]): void {
+  #end({ events, startedAt }: Work, outcomes: Outcome[]): void {
     this.#call = undefined;
     const durationUs = Math.ceil(((monotonicMs() - startedAt) * 1e3) / events.length);
     events.forEach((event, index) => {

@@ -1,10 +1,11 @@
 // The typed builder of a service.
 
-import type { Cx, GivenUp, HookCx, Item, ServiceCx, StateCx, Tick, Timer } from "./cx.js";
+import type { Cx, GivenUp, HasDb, HookCx, Item, ServiceCx, StateCx, Tick, Timer } from "./cx.js";
 import { PlanError } from "./errors.js";
 import type { EventType } from "./event.js";
 import type { Policy, ServiceOptions, StatelessOptions, TaskOptions } from "./options.js";
 import { type Hook, type NewHandler, Plan, type Resource, type Task } from "./plan.js";
+import type { PgPoolClient, Postgres } from "./postgres.js";
 import type { TickData, TimerData } from "./protocol.js";
 import type { Input, Output, Schema } from "./schema.js";
 import { StateCodec, type StateOptions } from "./state.js";
@@ -12,7 +13,12 @@ import { StateCodec, type StateOptions } from "./state.js";
 type Awaitable<T> = T | PromiseLike<T>;
 type Without<Names extends string> = { [Name in Names]?: never };
 type IfStateful<State, Then, Else> = [State] extends [never] ? Else : Then;
-type CxOf<State, Resources> = IfStateful<State, StateCx<State, Resources>, Cx<Resources>>;
+type WithDb<Context, Db> = [Db] extends [never] ? Context : Context & HasDb<Db>;
+type CxOf<State, Resources, Db> = IfStateful<
+  State,
+  StateCx<State, Resources>,
+  WithDb<Cx<Resources>, Db>
+>;
 
 /** A handler replies on all its paths or on none, because other services may merely observe a request. */
 type EventHandler<Data, Reply, Context> = Reply extends Schema
@@ -20,15 +26,19 @@ type EventHandler<Data, Reply, Context> = Reply extends Schema
     | ((data: Data, cx: Context) => Awaitable<void>)
   : (data: Data, cx: Context) => unknown;
 
-export interface HandlerOptions<Data, Resources = {}> extends Policy {
+export interface HandlerOptions<Data, Resources = {}, Db = never> extends Policy {
   /**
    * Runs right before an event becomes a dead letter, unless the event cannot be decoded. Its emitted events
    * are stored with the dead letter. If it fails, the dead letter is stored alone. It gets no state.
    */
-  onDeadLetter?: (data: Data, givenUp: GivenUp, cx: Cx<Resources>) => unknown;
+  onDeadLetter?: (data: Data, givenUp: GivenUp, cx: WithDb<Cx<Resources>, Db>) => unknown;
 }
 
-export interface CronOptions<Resources = {}> extends HandlerOptions<Tick, Resources> {
+export interface CronOptions<Resources = {}, Db = never> extends HandlerOptions<
+  Tick,
+  Resources,
+  Db
+> {
   /** A name of the IANA database, such as `Europe/Berlin`. Default: `UTC`. */
   zone?: string;
 }
@@ -39,8 +49,8 @@ export interface AnyService {
   readonly plan: Plan;
 }
 
-/** A consumer group with its handlers. {@link service} creates it. Without state, `State` is `never`. */
-export class Service<State = never, Resources = {}> implements AnyService {
+/** A consumer group with its handlers. {@link service} creates it. `State` and `Db` are `never` if it has none. */
+export class Service<State = never, Resources = {}, Db = never> implements AnyService {
   readonly group: string;
   /** For the library's own use. */
   readonly stateCodec: IfStateful<State, StateCodec<State>, undefined>;
@@ -61,8 +71,8 @@ export class Service<State = never, Resources = {}> implements AnyService {
    */
   on<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
-    handler: NoInfer<EventHandler<Output<Data>, Reply, CxOf<State, Resources>>>,
-    options: HandlerOptions<Output<Data>, Resources> = {},
+    handler: NoInfer<EventHandler<Output<Data>, Reply, CxOf<State, Resources, Db>>>,
+    options: HandlerOptions<Output<Data>, Resources, Db> = {},
   ): this {
     this.plan.addTyped(type, untyped(handler, options));
     return this;
@@ -71,6 +81,7 @@ export class Service<State = never, Resources = {}> implements AnyService {
   /**
    * Adds a handler that takes several events at once, for sinks that commit once per batch. If it throws,
    * each event is retried alone; `Fatal` and `Skip` apply only to a batch of one. `item.fail` fails one event.
+   * With a database, that rolls the transaction back, and the handler is called again without the event.
    */
   onBatch<Data extends Schema, Reply extends Schema | undefined>(
     type: EventType<Data, Reply>,
@@ -79,10 +90,10 @@ export class Service<State = never, Resources = {}> implements AnyService {
       "a stateful service cannot take batches",
       (
         items: Item<Output<Data>, Reply extends Schema ? Input<Reply> : never>[],
-        cx: ServiceCx<Resources>,
+        cx: WithDb<ServiceCx<Resources>, Db>,
       ) => unknown
     >,
-    options: HandlerOptions<Output<Data>, Resources> = {},
+    options: HandlerOptions<Output<Data>, Resources, Db> = {},
   ): this {
     this.plan.addTyped(type, { ...untyped(handler, options), isBatch: true });
     return this;
@@ -94,8 +105,8 @@ export class Service<State = never, Resources = {}> implements AnyService {
    */
   onAny(
     topics: string,
-    handler: (data: unknown, cx: CxOf<State, Resources>) => unknown,
-    options: HandlerOptions<unknown, Resources> = {},
+    handler: (data: unknown, cx: CxOf<State, Resources, Db>) => unknown,
+    options: HandlerOptions<unknown, Resources, Db> = {},
   ): this {
     this.plan.addCatchAll(topics, untyped(handler, options));
     return this;
@@ -137,20 +148,33 @@ export class Service<State = never, Resources = {}> implements AnyService {
    * Each tick goes to one process, and a restart changes nothing. The next tick waits until the last one is
    * handled, and then one tick stands for all missed times.
    */
-  cron(name: string, expression: string, options: CronOptions<Resources>, handler: (tick: Tick, cx: CxOf<State, Resources>) => unknown): this;
+  cron(
+    name: string,
+    expression: string,
+    options: CronOptions<Resources, Db>,
+    handler: (tick: Tick, cx: CxOf<State, Resources, Db>) => unknown,
+  ): this;
   /** Declares a cron schedule in UTC, with the options of the service. */
-  cron(name: string, expression: string, handler: (tick: Tick, cx: CxOf<State, Resources>) => unknown): this;
+  cron(
+    name: string,
+    expression: string,
+    handler: (tick: Tick, cx: CxOf<State, Resources, Db>) => unknown,
+  ): this;
   cron(name: string, expression: string, ...rest: unknown[]): this {
     if (typeof rest.at(-1) !== "function") {
       throw new PlanError(`service ${this.group}: the handler is the last argument of cron`);
     }
     const options = (rest.at(-2) ?? {}) as CronOptions;
     const { handle, onDeadLetter } = untyped(rest.at(-1), options);
-    this.plan.addSchedule({ name, cron: expression, zone: options.zone }, {
-      policy: options,
-      handle: (data, cx) => handle(tickOf(data), cx),
-      onDeadLetter: onDeadLetter && ((data, givenUp, cx) => onDeadLetter(tickOf(data), givenUp, cx)),
-    });
+    this.plan.addSchedule(
+      { name, cron: expression, zone: options.zone },
+      {
+        policy: options,
+        handle: (data, cx) => handle(tickOf(data), cx),
+        onDeadLetter:
+          onDeadLetter && ((data, givenUp, cx) => onDeadLetter(tickOf(data), givenUp, cx)),
+      },
+    );
     return this;
   }
 
@@ -158,7 +182,9 @@ export class Service<State = never, Resources = {}> implements AnyService {
    * Runs a hook around each handler call, for metrics and error reporting. It must await `next()`, and its
    * own result counts: if it catches the handler's error, the event is acknowledged. The first hook is outermost.
    */
-  around(hook: (cx: HookCx<Resources>, next: () => Promise<void>) => PromiseLike<unknown>): this {
+  around(
+    hook: (cx: WithDb<HookCx<Resources>, Db>, next: () => Promise<void>) => PromiseLike<unknown>,
+  ): this {
     this.plan.hooks.push(hook as unknown as Hook);
     return this;
   }
@@ -173,9 +199,9 @@ export class Service<State = never, Resources = {}> implements AnyService {
     name: Name,
     open: (cx: ServiceCx<Resources>) => Awaitable<Value>,
     close?: (value: Value) => unknown,
-  ): Service<State, Resources & Record<Name, Value>> {
+  ): Service<State, Resources & Record<Name, Value>, Db> {
     this.plan.resources.push({ name, open, close } as Resource);
-    return this as unknown as Service<State, Resources & Record<Name, Value>>;
+    return this as unknown as Service<State, Resources & Record<Name, Value>, Db>;
   }
 
   /**
@@ -194,7 +220,8 @@ export class Service<State = never, Resources = {}> implements AnyService {
 
 /**
  * Declares a service. All processes with the same `group` share its events. With `state` and `initial`, it
- * keeps a state for each key, which each event changes exactly once.
+ * keeps a state for each key, which each event changes exactly once. With `database`, each event changes
+ * your own tables exactly once; see `postgres`.
  *
  * ```ts
  * const welcome = service("welcome").on(SignedUp, (user) => sendMail(user.email));
@@ -204,17 +231,17 @@ export class Service<State = never, Resources = {}> implements AnyService {
  * });
  * ```
  */
-export function service<S extends Schema = never>(
+export function service<S extends Schema = never, Db extends PgPoolClient = never>(
   group: string,
   options:
-    | (ServiceOptions & StateOptions<S> & Without<"broadcast" | "batch">)
-    | (StatelessOptions & Without<keyof StateOptions>) = {},
-): Service<NoInfer<Output<S>>> {
+    | (ServiceOptions & StateOptions<S> & Without<"broadcast" | "batch" | "database">)
+    | (StatelessOptions & { database?: Postgres<Db> } & Without<keyof StateOptions>) = {},
+): Service<NoInfer<Output<S>>, {}, NoInfer<Db>> {
   if (!options.state !== !options.initial) {
     throw new PlanError(`service ${group}: state and initial must be given together`);
   }
   const codec = options.state && new StateCodec(options as StateOptions);
-  return new Service(new Plan(group, options, codec));
+  return new Service(new Plan(group, options, codec, options.database));
 }
 
 function untyped(handle: unknown, options: Policy & { onDeadLetter?: unknown }): NewHandler {

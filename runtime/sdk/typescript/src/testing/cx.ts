@@ -1,6 +1,6 @@
 // A context with which a unit test calls one handler, without a node.
 
-import type { StateCx } from "../cx.js";
+import type { HasDb, StateCx } from "../cx.js";
 import { Delivery, type Host } from "../delivery.js";
 import { type DataOf, type EventType, newEventId } from "../event.js";
 import { defaultLogger } from "../log.js";
@@ -21,15 +21,17 @@ type Settable =
   | "fence";
 
 /** The values that the handler finds in its context. */
-export interface TestCxOptions<State, Resources> extends Partial<
+export interface TestCxOptions<State, Resources, Db = unknown> extends Partial<
   Pick<StateCx<State, Resources>, Settable>
 > {
   headers?: Record<string, string>;
   now?: Date;
+  db?: Db;
 }
 
 /** A context that shows the effects of its handler. */
-export interface TestCx<State, Resources> extends StateCx<State, Resources> {
+export interface TestCx<State, Resources, Db = unknown>
+  extends StateCx<State, Resources>, HasDb<Db> {
   /** The emitted events of a type, as their handlers would get them. */
   emitted<E extends EventType>(type: E): DataOf<E>[];
   /** The delay of each set timer in milliseconds, and `null` for each cancelled one. */
@@ -66,9 +68,9 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
  * assert.deepEqual(cx.timers, { grace: 60_000 });
  * ```
  */
-export function testCx<State = undefined, Resources = {}>(
-  options: TestCxOptions<State, Resources> = {},
-): TestCx<State, Resources> {
+export function testCx<State = undefined, Resources = {}, Db = unknown>(
+  options: TestCxOptions<State, Resources, Db> = {},
+): TestCx<State, Resources, Db> {
   const { now = new Date(), signal = new AbortController().signal } = options;
   const host: Host = {
     group: options.group ?? "test",
@@ -82,7 +84,7 @@ export function testCx<State = undefined, Resources = {}>(
     hasTimer: () => true,
     offerSchema: () => {},
   };
-  const call = { signal, nEvents: 1, hasReturned: false, replySchema: undefined };
+  const call = { signal, db: options.db, nEvents: 1, hasReturned: false, replySchema: undefined };
   const cx = new TestDelivery(host, call, {
     id: options.eventId ?? newEventId(),
     type: options.eventType ?? "test.v1",
@@ -97,5 +99,5 @@ export function testCx<State = undefined, Resources = {}>(
     run: 0,
   });
   cx.state = options.state;
-  return cx as unknown as TestCx<State, Resources>;
+  return cx as unknown as TestCx<State, Resources, Db>;
 }

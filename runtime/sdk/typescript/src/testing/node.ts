@@ -21,6 +21,11 @@ export interface TestNodeOptions {
    * whose external effects are not idempotent then fails its test.
    */
   repeatEveryEvent?: boolean;
+  /**
+   * The URL of a database for tests, with the tables of `tidings outbox sql`. The node relays its outbox, after it
+   * has emptied those tables of the rows of earlier tests.
+   */
+  outbox?: string | undefined;
   /** The `tidings` command. Default: `TIDINGS_BIN`, or else the one on the `PATH`. */
   binary?: string;
   /** Default: warnings and errors on standard error. */
@@ -146,7 +151,7 @@ export class TestNode extends Client implements AsyncDisposable {
 export async function testNode(...args: ServicesAnd<TestNodeOptions>): Promise<TestNode> {
   const [services, options] = splitArguments<TestNodeOptions>(args);
   const node = new TestNode(
-    await startServer(options.binary ?? (process.env.TIDINGS_BIN || "tidings")),
+    await startServer(options.binary ?? (process.env.TIDINGS_BIN || "tidings"), options.outbox),
     options,
   );
   try {

@@ -14,9 +14,12 @@ export interface TestServer {
 }
 
 /** The node ends when its standard input closes, so it does not outlive a test process that is killed. */
-export async function startServer(binary: string): Promise<TestServer> {
+export async function startServer(binary: string, outbox: string | undefined): Promise<TestServer> {
   const variables = Object.entries(process.env).filter(([name]) => !name.startsWith("TIDINGS_"));
-  const child = spawn(binary, ["serve", "--test"], { env: Object.fromEntries(variables) });
+  const options = outbox === undefined ? [] : ["--outbox", outbox];
+  const child = spawn(binary, ["serve", "--test", ...options], {
+    env: Object.fromEntries(variables),
+  });
   let log = "";
   child.stderr.on("data", (chunk) => (log = (log + chunk).slice(-LOG_CHARS_MAX)));
   const closed = new Promise((resolve) => child.on("close", resolve));

@@ -1,0 +1,221 @@
+// Runs a handler call in a transaction, and acknowledges its events only after the commit.
+
+import { Call, type CallHost, RELEASE, type Work, failed, outcomeOf } from "../call.js";
+import { Unavailable, describe } from "../errors.js";
+import { type Json, parse, stringify } from "../json.js";
+import type { Handler } from "../plan.js";
+import type { Postgres } from "../postgres.js";
+import type { LeasedEvent, Outcome } from "../protocol.js";
+import type { Registry } from "../registry.js";
+import { monotonicMs } from "../time.js";
+import { type InboxKey, complete, identity, inboxKey } from "./emitted.js";
+import { type Row, checkSize, toRows } from "./outbox.js";
+import * as sqlstate from "./sqlstate.js";
+import { type InboxRow, Transaction } from "./transaction.js";
+
+const CONFLICTS_MAX = 5;
+/** After a restart of the server, each idle connection of the pool may fail once. */
+const STALE_CONNECTIONS_MAX = 32;
+const REPLY_BYTES_MAX = 64 * 1024;
+/** The least time that the pool and the server get before the handler starts. */
+const PATIENCE_MS_MIN = 1_000;
+/** The timeouts of the server are this much longer than the timeout of the handler. */
+const SERVER_MARGIN_MS = 1_000;
+
+type Outcomes = Map<LeasedEvent, Outcome>;
+
+/** The connection has broken. */
+class Lost extends Unavailable {}
+
+export class InboxCall implements Work {
+  readonly startedAt = monotonicMs();
+  deadline: number;
+  readonly #outcomes: Outcomes = new Map();
+  #transaction: Transaction | undefined;
+  /** Set while the handler runs. */
+  #call: Call | undefined;
+  #hasStarted = false;
+  #isAbandoned = false;
+
+  constructor(
+    private readonly host: CallHost & { readonly registry: Registry },
+    readonly handler: Handler,
+    readonly events: readonly LeasedEvent[],
+    private readonly database: Postgres,
+    private readonly lease: { holdUntil(deadline: number): void },
+  ) {
+    this.deadline = this.startedAt + Math.max(handler.timeoutMs / 2, PATIENCE_MS_MIN);
+    const seen = new Set<string>();
+    for (const event of events) {
+      // A second copy in a batch comes again after the first.
+      const key = identity(this.#keyOf(event));
+      if (seen.has(key)) this.#outcomes.set(event, RELEASE);
+      seen.add(key);
+    }
+  }
+
+  async start(): Promise<Outcome[]> {
+    let [nConflicts, nStale] = [0, 0];
+    while (!this.#isAbandoned && this.#openEvents().length > 0) {
+      try {
+        this.#record(await this.#useConnection());
+      } catch (error) {
+        if (this.#isAbandoned) break;
+        if (error instanceof Lost && !this.#hasStarted && ++nStale < STALE_CONNECTIONS_MAX)
+          continue;
+        if (sqlstate.has(error, sqlstate.CONFLICT) && ++nConflicts < CONFLICTS_MAX) continue;
+        this.#fail(sqlstate.has(error, sqlstate.OUTAGE) ? new Unavailable(describe(error)) : error);
+      }
+    }
+    return this.#result();
+  }
+
+  cancel(reason: DOMException): void {
+    this.#abandon();
+    this.#call?.cancel(reason);
+  }
+
+  timeOut(): Outcome[] {
+    const silence = this.#transaction
+      ? "PostgreSQL does not answer, or another transaction holds a lock"
+      : "the pool has given no connection in time; PostgreSQL is down, or the pool too small";
+    this.#abandon();
+    if (this.#call) this.#record(zip(this.#call.events, this.#call.timeOut()));
+    else this.#fail(new Unavailable(silence));
+    return this.#result();
+  }
+
+  #abandon(): void {
+    this.#isAbandoned = true;
+    this.#transaction?.cut();
+  }
+
+  #keyOf(event: LeasedEvent): InboxKey {
+    return inboxKey(this.host.group, event);
+  }
+
+  #record(outcomes: Outcomes): void {
+    for (const [event, outcome] of outcomes) this.#outcomes.set(event, outcome);
+  }
+
+  #fail(error: unknown): void {
+    for (const event of this.#openEvents())
+      this.#outcomes.set(event, outcomeOf(this.host, event, error, false));
+  }
+
+  #result(): Outcome[] {
+    return this.events.map((event) => this.#outcomes.get(event) ?? RELEASE);
+  }
+
+  /** The events that have no outcome, and follow no failed event of their key. */
+  #openEvents(): LeasedEvent[] {
+    const failedKeys = new Set<string | undefined>();
+    return this.events.filter((event) => {
+      const outcome = this.#outcomes.get(event)?.outcome;
+      if (event.key && outcome && outcome !== "ack" && outcome !== "skip")
+        failedKeys.add(event.key);
+      return !outcome && !failedKeys.has(event.key);
+    });
+  }
+
+  async #useConnection(): Promise<Outcomes> {
+    const client = await this.database.pool.connect().catch((cause: unknown) => {
+      throw new Unavailable("cannot connect to PostgreSQL", { cause });
+    });
+    const transaction = (this.#transaction = new Transaction(client));
+    const [result] = await Promise.allSettled([this.#transact(transaction)]);
+    const cause = result.status === "rejected" ? result.reason : undefined;
+    // After a failover, a connection may lead to a server that only reads.
+    const isAlive = await transaction.release(cause instanceof Unavailable);
+    this.#transaction = undefined;
+    // Even `Fatal` and `Skip` may be the handler's answer to a lost connection.
+    if (!isAlive) throw new Lost("the connection to PostgreSQL was lost", { cause });
+    if (result.status === "rejected") throw cause;
+    return result.value;
+  }
+
+  /** If an event fails, nothing commits, and the other events of its batch stay open. */
+  async #transact(transaction: Transaction): Promise<Outcomes> {
+    if (this.#isAbandoned) return new Map();
+    await transaction.begin(this.handler.timeoutMs + SERVER_MARGIN_MS);
+    await this.#claim(transaction);
+    const events = this.#openEvents();
+    if (events.length === 0 || this.#isAbandoned) return new Map();
+    const outcomes = await this.#callHandler(events, transaction);
+    const { emitted, replies } = this.#takeEffects(outcomes);
+    const failures = [...outcomes].filter(([, { outcome }]) => outcome !== "ack");
+    if (failures.length > 0 || this.#isAbandoned) return new Map(failures);
+    await transaction.endHandler();
+    await transaction.emit(emitted);
+    await transaction.reply(replies);
+    if (emitted.length > 0) await this.host.registry.waitBriefly();
+    await transaction.commit();
+    return outcomes;
+  }
+
+  /** Acknowledges the events that have been handled before. */
+  async #claim(transaction: Transaction): Promise<void> {
+    const events = this.#openEvents();
+    const claimed = await transaction.claim(events.map((event) => this.#keyOf(event)));
+    for (const event of events) {
+      const key = this.#keyOf(event);
+      const ack: Outcome = { outcome: "ack" };
+      if (!claimed.has(identity(key))) {
+        const reply = event.wants_reply && (await transaction.read(key))?.reply;
+        if (reply) ack.reply = parse(reply) as Json;
+        this.#outcomes.set(event, ack);
+      } else if (event.given_up) {
+        // The last attempt may have committed after all, and then there is nothing to undo.
+        const handled = await transaction.read({ ...key, consumer_group: this.host.group });
+        if (handled) this.#outcomes.set(event, ack);
+      }
+    }
+  }
+
+  async #callHandler(events: LeasedEvent[], { loan }: Transaction): Promise<Outcomes> {
+    if (!this.#hasStarted) {
+      // The wait for a connection is not the fault of the handler.
+      this.#hasStarted = true;
+      this.deadline = monotonicMs() + this.handler.timeoutMs;
+      this.lease.holdUntil(this.deadline);
+    }
+    let interruption: unknown;
+    const takesError = (error: unknown) => {
+      if (sqlstate.has(error, sqlstate.CONFLICT, sqlstate.OUTAGE)) interruption = error;
+      return interruption !== undefined;
+    };
+    this.#call = new Call(this.host, this.handler, events, { db: loan.db, takesError });
+    const outcomes = await this.#call.start(undefined);
+    // A handler that blocks the event loop returns before its timeout is noticed.
+    if (!this.#isAbandoned && monotonicMs() >= this.deadline) this.timeOut();
+    this.#call = undefined;
+    if (interruption) throw interruption;
+    return this.#isAbandoned ? new Map() : zip(events, outcomes);
+  }
+
+  /** Moves the emitted events out of the outcomes, and fails each event whose effects a node would refuse. */
+  #takeEffects(outcomes: Outcomes): { emitted: Row[]; replies: InboxRow[] } {
+    const { host } = this;
+    const emitted: Row[][] = [];
+    const replies: InboxRow[] = [];
+    for (const [event, { emit = [], ...outcome }] of outcomes) {
+      try {
+        emitted.push(toRows(complete(emit, event, host.plan, host.now())));
+        if (outcome.reply !== undefined && event.wants_reply) {
+          const reply = stringify(outcome.reply);
+          checkSize("the reply", Buffer.byteLength(reply), REPLY_BYTES_MAX);
+          replies.push({ ...this.#keyOf(event), reply });
+        }
+        outcomes.set(event, outcome);
+      } catch (error) {
+        const reason = `a node would refuse the result of the handler: ${describe(error)}`;
+        outcomes.set(event, failed(host, event, "dead_letter", reason));
+      }
+    }
+    return { emitted: emitted.flat(), replies };
+  }
+}
+
+function zip(events: readonly LeasedEvent[], outcomes: Outcome[]): Outcomes {
+  return new Map(events.map((event, index) => [event, outcomes[index]!]));
+}

@@ -1,0 +1,83 @@
+// Writes events into the outbox. They are checked first, since the relay cannot tell the caller.
+
+import { DataError, TransactionError } from "../errors.js";
+import { stringify } from "../json.js";
+import type { PgClient } from "../postgres.js";
+import type { NewEvent } from "../protocol.js";
+import * as sqlstate from "./sqlstate.js";
+
+/** JSON travels as text, because each driver converts a parameter of the type json in its own way. */
+export const INSERT = `
+  insert into tidings.outbox (id, topic, type, key, data, headers, deliver_at)
+  select id, topic, type, key, data::json, headers::json, deliver_at
+  from json_to_recordset($1::text::json) as event (
+    id text, topic text, type text, key text, data text, headers text, deliver_at timestamptz)`;
+/** The insert takes this lock anyway. But unlike the insert, this fails outside a transaction. */
+const REQUIRE_TRANSACTION = "lock table tidings.outbox in row exclusive mode";
+const NO_TRANSACTION =
+  '`within` needs a client of pg on which you have run "begin", and not a pool';
+
+const EVENTS_BYTES_MAX = 1024 * 1024;
+const HEADERS_BYTES_MAX = 16 * 1024;
+const KEY_BYTES_MAX = 1024;
+const TOPIC_BYTES_MAX = 128;
+const EVENT_FIXED_BYTES = 28;
+const HEADER_FIXED_BYTES = 4;
+
+export interface Row extends Omit<NewEvent, "data" | "headers"> {
+  data: string;
+  headers: string | undefined;
+}
+
+/** Writes rows in a transaction of the caller. */
+export async function write(within: PgClient | undefined, rows: Row[]): Promise<void> {
+  if (typeof within?.query !== "function" || "idleCount" in within)
+    throw new TransactionError(NO_TRANSACTION);
+  try {
+    await within.query(REQUIRE_TRANSACTION);
+    await within.query(INSERT, [JSON.stringify(rows)]);
+  } catch (cause) {
+    if (sqlstate.has(cause, sqlstate.NO_TRANSACTION)) throw new TransactionError(NO_TRANSACTION);
+    if (sqlstate.has(cause, sqlstate.NOT_SET_UP))
+      throw new TransactionError(sqlstate.explain(cause), { cause });
+    throw cause;
+  }
+}
+
+/** The rows for {@link INSERT}. Throws a `DataError` for events that a node would refuse. */
+export function toRows(events: readonly NewEvent[]): Row[] {
+  let nBytes = 0;
+  const rows = events.map((event) => {
+    const data = stringify(event.data);
+    nBytes += checkEnvelope(event) + Buffer.byteLength(data);
+    const headers = event.headers && JSON.stringify(Object.fromEntries(event.headers));
+    return { ...event, data, headers };
+  });
+  checkSize("the events", nBytes, EVENTS_BYTES_MAX);
+  return rows;
+}
+
+export function checkSize(subject: string, nBytes: number, nBytesMax: number): void {
+  if (nBytes > nBytesMax)
+    throw new DataError(`${nBytes} bytes of ${subject} exceed ${nBytesMax} bytes`);
+}
+
+/** Returns the size of the event in the log, without its data. */
+function checkEnvelope({ topic, type, id = "", key = "", headers = [] }: NewEvent): number {
+  if (!/^[a-z0-9_-]+(\.[a-z0-9_-]+)*$/.test(topic))
+    throw new DataError(`the topic "${topic}" may have only a-z, 0-9, _, - and single dots`);
+  for (const [name, word] of Object.entries({ id, type })) {
+    if (!/^[!-~]{1,255}$/.test(word))
+      throw new DataError(`the ${name} "${word}" must have 1 to 255 visible ASCII characters`);
+  }
+  if (/[\x00-\x1f\x7f]/.test(key))
+    throw new DataError(`the key ${JSON.stringify(key)} has a control character`);
+  const texts = headers.flat();
+  if (!texts.every((text) => typeof text === "string" && text.isWellFormed()))
+    throw new DataError("each header must be a well-formed string");
+  const nHeaderBytes = headers.length * HEADER_FIXED_BYTES + Buffer.byteLength(texts.join(""));
+  checkSize("the topic", topic.length, TOPIC_BYTES_MAX);
+  checkSize("the key", Buffer.byteLength(key), KEY_BYTES_MAX);
+  checkSize("the headers", nHeaderBytes, HEADERS_BYTES_MAX);
+  return EVENT_FIXED_BYTES + Buffer.byteLength(id + type + key) + nHeaderBytes;
+}

@@ -1,0 +1,28 @@
+// Sorts the errors of PostgreSQL by their codes.
+
+import { causes, describe } from "../errors.js";
+
+export const NO_TRANSACTION = /^25P01/;
+/** A statement has failed earlier in the transaction. */
+export const ABORTED = /^25P02/;
+/** A serialization failure, and a deadlock. */
+export const CONFLICT = /^(40001|40P01)/;
+/** The classes of connections, exhausted resources and shutdowns. A wrong number of parameters is 08P01. */
+export const OUTAGE = /^(080|53|57P)/;
+/** A missing table, schema or privilege. */
+export const NOT_SET_UP = /^(42P01|3F000|42501)/;
+/** The classes of invalid values and exceeded limits. */
+export const BAD_VALUE = /^(22|54)/;
+
+export function has(error: unknown, ...kinds: RegExp[]): boolean {
+  return causes(error).some((cause) => {
+    const { severity, code } = Object(cause);
+    return severity !== undefined && kinds.some((kind) => kind.test(code));
+  });
+}
+
+/** The cause of an error in a statement of the library. */
+export function explain(error: unknown): string {
+  const help = "; `tidings outbox sql` prints the tables and the grants";
+  return describe(error) + (has(error, NOT_SET_UP) ? help : "");
+}
