@@ -22,11 +22,20 @@ export function schedulesView(isSelected = () => true) {
       'table',
       h(
         'thead',
-        h('tr', h('th', 'Schedule'), h('th.wide-only', 'When'), h('th', 'Next tick'), h('th', 'Last tick'), h('th.wide-only', { 'aria-label': 'Actions' })),
+        h(
+          'tr',
+          h('th', 'Schedule'),
+          h('th.wide-only', 'When'),
+          h('th', 'Next tick'),
+          h('th', 'Last tick'),
+          h('th.wide-only', { 'aria-label': 'Actions' }),
+        ),
       ),
       h('tbody', schedules.slice(0, ROWS_MAX).map(row)),
     ),
-    schedules.length > ROWS_MAX ? h('p.soft', h('code', 'tidings schedule ls'), ' lists all schedules.') : null,
+    schedules.length > ROWS_MAX
+      ? h('p.soft', h('code', 'tidings schedule ls'), ' lists all schedules.')
+      : null,
   );
 }
 
@@ -36,11 +45,22 @@ function row(schedule) {
   return h(
     'tr',
     { key: name },
-    h('td', h('a', { href: group ? `#/services/${group}` : `#/topics/${topic}` }, h('b', name)), h('div.soft', zone)),
+    h(
+      'td',
+      h('a', { href: group ? `#/services/${group}` : `#/topics/${topic}` }, h('b', name)),
+      h('div.soft', zone),
+    ),
     h('td.wide-only', h('span.code', cron), h('div.soft', description)),
-    h('td', delay ? h('span.warn', delay) : `in ${age(Date.parse(next) - state.tick.time_ms)}`, localTime(next)),
+    h(
+      'td',
+      delay ? h('span.warn', delay) : `in ${age(Date.parse(next) - state.tick.time_ms)}`,
+      localTime(next),
+    ),
     h('td', last ? lastTickView(last) : h('span.soft', 'none yet')),
-    h('td.number.wide-only', h('button.button', { onclick: () => openRunSchedule(name) }, 'Run now')),
+    h(
+      'td.number.wide-only',
+      h('button.button', { onclick: () => openRunSchedule(name) }, 'Run now'),
+    ),
   );
 }
 

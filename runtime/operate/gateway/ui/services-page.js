@@ -74,7 +74,7 @@ export function servicesPage() {
           h('b', 'No services yet.'),
           'A service appears here as soon as a program in Rust, Python or TypeScript starts it, or a client asks for events over HTTP.',
         ),
-schedulesView(),
+    schedulesView(),
   );
 }
 
@@ -183,7 +183,7 @@ export function servicePage(name) {
       ),
       treeView(service),
     ),
-schedulesView((it) => it.group === service.name),
+    schedulesView((it) => it.group === service.name),
     instancesView(service.instances),
   );
 }

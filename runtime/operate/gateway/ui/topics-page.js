@@ -198,7 +198,7 @@ export function topicPage(name) {
           groups.map((group) => positionView(group, topic)),
         )
       : null,
-schedulesView((it) => it.topic === topic.name),
+    schedulesView((it) => it.topic === topic.name),
     typesView(topic),
     eventsView(topic),
   );

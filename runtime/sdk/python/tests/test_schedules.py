@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from support import Done, Job
+from support import Done, Job, operate
 
 import tidings
 from tidings import Cx, Service, Tick
@@ -49,9 +49,9 @@ async def test_a_schedule_ends_with_the_version_that_has_it(tidings_node: StartN
     node = await tidings_node(old)
     await node.stop_services()
     await node.start_services(new)
-    assert len(await node._get("/v1/schedules", list[object])) == 1
+    assert len(await operate(node, "GET", "/v1/schedules")) == 1
     await node.advance(minutes=2)
-    assert await node._get("/v1/schedules", list[object]) == []
+    assert await operate(node, "GET", "/v1/schedules") == []
 
 
 async def test_a_wrong_expression_stops_the_start(tidings_node: StartNode) -> None:
