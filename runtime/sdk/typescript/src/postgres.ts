@@ -2,6 +2,11 @@
 
 import { PlanError } from "./errors.js";
 
+interface Emitter {
+  on(event: string, listener: (...args: any[]) => void): unknown;
+  off(event: string, listener: (...args: any[]) => void): unknown;
+}
+
 /** A client of `pg`. */
 export interface PgClient {
   query(text: string, values?: string[]): Promise<{ rows: unknown[] }>;
@@ -10,20 +15,16 @@ export interface PgClient {
 /** A client from a pool of `pg`. */
 export interface PgPoolClient extends PgClient {
   release(destroy?: boolean): void;
-  on(event: "error", listener: (error: Error) => void): unknown;
-  off(event: "error", listener: (error: Error) => void): unknown;
   /** Older versions lack it. */
   getTransactionStatus?(): string | null;
 }
 
 /** A pool of `pg`. */
-export interface PgPool<Db> {
+export interface PgPool<Db> extends Emitter {
   readonly idleCount: number;
   connect(): Promise<Db>;
   /** TypeScript infers the client only if the overloads correspond. */
   connect(callback: never): void;
-  on(event: "error", listener: (error: Error) => void): unknown;
-  off(event: "error", listener: (error: Error) => void): unknown;
 }
 
 /** The option `database` of a service. {@link postgres} creates it. */
@@ -48,10 +49,19 @@ export interface Postgres<Db = PgPoolClient> {
  */
 export function postgres<Db extends PgPoolClient>(pool: PgPool<Db>): Postgres<Db> {
   if (typeof pool?.idleCount !== "number") throw new PlanError("postgres() takes a Pool of pg");
-  pool.off("error", ignoreIdleError);
-  pool.on("error", ignoreIdleError);
+  tolerateErrors(pool);
+  pool.off("acquire", tolerateErrors);
+  pool.on("acquire", tolerateErrors);
   return { pool };
 }
 
-/** The pool replaces an idle client that breaks. But without a listener, that error ends the process. */
-function ignoreIdleError(): void {}
+/**
+ * Without a listener, a broken connection ends the process. The listener has nothing to do: the pool replaces an
+ * idle client, and the next statement of any other client fails.
+ */
+function tolerateErrors(emitter: Emitter): void {
+  emitter.off("error", ignore);
+  emitter.on("error", ignore);
+}
+
+function ignore(): void {}

@@ -4,7 +4,7 @@ import { TransactionError } from "../errors.js";
 import type { PgPoolClient } from "../postgres.js";
 
 const TRANSACTION_CONTROL =
-  /^\s*(begin|start|commit|end|abort|rollback(?!\s+(work\s+|transaction\s+)?to\b))\b/i;
+  /^(\s|--.*\n|\/\*[^*]*\*\/)*(begin|start|commit|end|abort|rollback(?!\s+(work\s+|transaction\s+)?to\b))\b/i;
 const ENDED =
   "the transaction in cx.db has ended; a handler must not begin, commit or roll back, and can undo a part of its work with a savepoint";
 

@@ -12,8 +12,9 @@ export const INSERT = `
   select id, topic, type, key, data::json, headers::json, deliver_at
   from json_to_recordset($1::text::json) as event (
     id text, topic text, type text, key text, data text, headers text, deliver_at timestamptz)`;
-/** The insert takes this lock anyway. But unlike the insert, this fails outside a transaction. */
-const REQUIRE_TRANSACTION = "lock table tidings.outbox in row exclusive mode";
+/** Two statements see the same id only in one transaction, which the caller has not ended in between. */
+const TRANSACTION_ID = "pg_current_xact_id()::text";
+const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning true`;
 const NO_TRANSACTION =
   '`within` needs a client of pg on which you have run "begin", and not a pool';
 
@@ -31,13 +32,12 @@ export interface Row extends Omit<NewEvent, "data" | "headers"> {
 
 /** Writes rows in a transaction of the caller. */
 export async function write(within: PgClient | undefined, rows: Row[]): Promise<void> {
-  if (typeof within?.query !== "function" || "idleCount" in within)
-    throw new TransactionError(NO_TRANSACTION);
+  if (typeof within?.query !== "function") throw new TransactionError(NO_TRANSACTION);
   try {
-    await within.query(REQUIRE_TRANSACTION);
-    await within.query(INSERT, [JSON.stringify(rows)]);
+    const { id } = (await within.query(`select ${TRANSACTION_ID} as id`)).rows[0] as { id: string };
+    const inserted = await within.query(INSERT_WITHIN, [JSON.stringify(rows), id]);
+    if (inserted.rows.length === 0) throw new TransactionError(NO_TRANSACTION);
   } catch (cause) {
-    if (sqlstate.has(cause, sqlstate.NO_TRANSACTION)) throw new TransactionError(NO_TRANSACTION);
     if (sqlstate.has(cause, sqlstate.NOT_SET_UP))
       throw new TransactionError(sqlstate.explain(cause), { cause });
     throw cause;

@@ -2,7 +2,6 @@
 
 import { causes, describe } from "../errors.js";
 
-export const NO_TRANSACTION = /^25P01/;
 /** A statement has failed earlier in the transaction. */
 export const ABORTED = /^25P02/;
 /** A serialization failure, and a deadlock. */

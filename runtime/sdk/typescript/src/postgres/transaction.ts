@@ -51,7 +51,6 @@ export class Transaction {
 
   constructor(private readonly client: PgPoolClient) {
     this.loan = new Loan(client);
-    client.on("error", ignoreError);
   }
 
   async begin(timeoutMs: number): Promise<void> {
@@ -119,7 +118,6 @@ export class Transaction {
   #giveBack(isDestroyed: boolean): void {
     if (this.#isReleased) return;
     this.#isReleased = true;
-    if (!isDestroyed) this.client.off("error", ignoreError);
     this.client.release(isDestroyed);
   }
 
@@ -132,6 +130,3 @@ export class Transaction {
     }
   }
 }
-
-/** The next statement reports a broken connection. But without a listener, its error ends the process. */
-function ignoreError(): void {}
