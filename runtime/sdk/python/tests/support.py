@@ -27,10 +27,10 @@ class Add(tidings.Request[int], topic="jobs", type="add.v1", key="key"):
 ONCE = tidings.Retry(attempts=1)
 
 
-async def until(condition: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object], pause: float = 0.01) -> None:
     async with asyncio.timeout(60):
         while not condition():
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(pause)
 
 
 async def operate(node: TestNode, method: str, path: str, body: object = None) -> Any:

@@ -19,7 +19,8 @@ from tidings.testing import StartNode
 PAGE = Path(__file__).parents[4] / "docs/python.md"
 
 FORKS = """
-import os, tidings
+import os, sys, tidings
+assert not {"psycopg", "sqlalchemy"} & sys.modules.keys()
 client, event = tidings.Client(), tidings.RawEvent("jobs", "job.v1", {})
 client.publish(event)
 if os.fork():

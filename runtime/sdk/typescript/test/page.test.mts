@@ -1,38 +1,14 @@
-// Compiles the code of docs/typescript.md and runs it. The first line of each block names its file.
+// Compiles the code of docs/typescript.md and runs it.
 
 import assert from "node:assert/strict";
-import { execFile } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
-import { tmpdir } from "node:os";
-import { resolve } from "node:path";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
-import { promisify } from "node:util";
 import { testNode } from "tidings/testing";
-import { until } from "./support.mts";
-
-const root = resolve(import.meta.dirname, "../../../..");
-const execute = promisify(execFile);
+import { compilePage, execute, until } from "./support.mts";
 
 test("the code of the first page compiles and works", async (t) => {
-  const cwd = mkdtempSync(`${tmpdir()}/tidings-`);
-  t.after(() => rmSync(cwd, { recursive: true }));
-  symlinkSync(`${root}/node_modules`, `${cwd}/node_modules`);
-  for (const [, code] of readFileSync(`${root}/docs/typescript.md`, "utf8").matchAll(
-    /```ts\n(.*?)```/gs,
-  )) {
-    writeFileSync(`${cwd}/${/^\/\/ (\S+)/.exec(code!)![1]}`, code!);
-  }
-  const compilerOptions = {
-    strict: true,
-    module: "nodenext",
-    target: "es2024",
-    skipLibCheck: true,
-    rewriteRelativeImportExtensions: true,
-  };
-  writeFileSync(`${cwd}/tsconfig.json`, JSON.stringify({ compilerOptions }));
-  await execute("tsc", { cwd });
-
+  const cwd = await compilePage(t, "typescript.md");
   const node = await testNode();
   t.after(() => node.stop());
   const env = {

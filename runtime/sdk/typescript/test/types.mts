@@ -1,7 +1,8 @@
 // Wrong code must not compile. `tsc` checks this file, and nothing runs it.
 
 import { type } from "arktype";
-import { Client, type Cx, type DataOf, event, run, service } from "tidings";
+import pg from "pg";
+import { Client, type Cx, type DataOf, event, postgres, run, service } from "tidings";
 import * as v from "valibot";
 import { z } from "zod";
 import { Add, COUNT, Noted } from "./support.mts";
@@ -80,6 +81,16 @@ const save = (note: DataOf<typeof Noted>, cx: Cx<{ notes: Set<string> }>) =>
 plain.resource("notes", async () => new Set<string>()).on(Noted, save);
 // @ts-expect-error: the resource is missing.
 plain.on(Noted, save);
+
+const stored = service("stored", { database: postgres(new pg.Pool()) }).resource("n", () => 1);
+stored.on(Add, async (_, cx) => (await cx.db.query<{ n: number }>("select 1 as n")).rows[0]!.n);
+stored.around((cx, next) => (cx.db satisfies pg.PoolClient).query("select 1").then(next));
+// @ts-expect-error: the method is misspelled.
+stored.on(Noted, (_, cx) => cx.db.qeury("select 1"));
+// @ts-expect-error: a task has no transaction.
+stored.task("poll", async (cx) => cx.db);
+// @ts-expect-error: the service has no database.
+plain.on(Noted, (_, cx) => cx.db);
 
 const client = new Client({ logger: console });
 (await client.ask(orders, Add, { key: "a", by: 1 })) satisfies number;

@@ -1,0 +1,460 @@
+"""The inbox and the outbox on a real PostgreSQL. Most tests run all drivers side by side."""
+
+import asyncio
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from importlib.metadata import version
+from pathlib import Path
+from runpy import run_path
+from subprocess import check_output
+from typing import Any, assert_type
+
+import psycopg
+import pytest
+from databases import (
+    ROOT,
+    Server,
+    Sources,
+    entering,
+    execute,
+    finish,
+    note,
+    note_and_emit,
+    open_sources,
+    pause,
+    services_of,
+    serving,
+)
+from sqlalchemy import JSON, event
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from support import ONCE, Done, Job, operate, until
+
+import tidings
+from tidings.testing import StartNode, TestNode
+
+TABLES = """
+create table effects (service text, note text);
+create table uniques (n int unique initially deferred);
+grant all on effects, uniques to service"""
+
+# No report leaves this process, so it stays between its commits and their acks.
+NEVER_ACKS = """
+import asyncio, sys, tidings
+from databases import note_and_emit, open_sources, services_of
+tidings._lease.Lease._post = lambda *_: asyncio.Event().wait()
+async def main():
+    async with open_sources(sys.argv[1]) as sources:
+        await tidings.serve(*services_of(sources, note_and_emit))
+asyncio.run(main())
+"""
+
+
+class AskedJob(tidings.Request[int], topic="jobs", type="job.v1", key="key"):
+    key: str = "a"
+    action: str = ""
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Outbox(Base):
+    __tablename__, __table_args__ = "outbox", ({"schema": "tidings"},)
+    seq: Mapped[int] = mapped_column(primary_key=True)
+    topic: Mapped[str] = mapped_column(default="results")
+    type: Mapped[str] = mapped_column(default="done.v1")
+    data: Mapped[dict[str, str]] = mapped_column(JSON)
+
+
+class Purchase(Base):
+    __tablename__ = "effects"
+    service: Mapped[str] = mapped_column(primary_key=True)
+    note: Mapped[str] = mapped_column(primary_key=True)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    with serving("postgres") as server:
+        command = [os.getenv("TIDINGS_BIN", "tidings"), "outbox", "sql", "--service-role=service"]
+        server.run("create role service login;" + check_output(command, text=True) + TABLES)
+        yield server
+
+
+@pytest.fixture
+async def sources(server: Server, caplog: pytest.LogCaptureFixture) -> AsyncIterator[Sources]:
+    # The tracebacks of all intended failures would take most of the time.
+    caplog.set_level("ERROR", "tidings")
+    server.run("delete from effects")
+    async with open_sources(server.url.replace("postgres@", "service@")) as sources:
+        yield sources
+
+
+async def emitters(node: TestNode) -> Counter[str]:
+    return Counter(done.text for done in await node.published(Done))
+
+
+async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_share_an_id(
+    server: Server, tidings_node: StartNode
+) -> None:
+    server.run("delete from effects")
+    with serving("pgbouncer", server.port) as bouncer:
+        async with open_sources(bouncer.url) as sources:
+            services = services_of(sources, note_and_emit, propagate=["tenant"])
+            node = await tidings_node(*services, repeat_every_event=True, outbox=server.url)
+            for source in ("east", "west", "east"):
+                headers = {"source": source, "Tenant": "acme", "other": "x", "causationid": "6"}
+                published = await node.publish(Job(action=source), id="7", headers=headers)
+                assert not published.is_duplicate
+                await node.advance(minutes=30)
+            assert server.effects() == {group: ["east", "west"] for group in sources}
+            assert await emitters(node) == dict.fromkeys(sources, 2)
+            # The first outcome is discarded, so each reply comes from the inbox.
+            for group in sources:
+                assert await node.ask(group, AskedJob(), timeout=60) == 1
+            await node.stop_services()
+    events = (await operate(node, "GET", "/v1/topics/results/events"))["events"]
+    first = next(event for event in events if event["data"]["text"] == "async-pool")
+    assert first["id"] == "10f41369-318a-8806-926d-30d881e3ef81"
+    assert dict(first["headers"]) == {
+        "causationid": "7",
+        "source": "async-pool",
+        "causationrounds": "d8fe0611:1",
+        "Tenant": "acme",
+    }
+
+
+async def test_a_kill_between_commit_and_ack_doubles_nothing_and_loses_no_emitted_event(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    node = await tidings_node(outbox=server.url)
+    await node.publish(Job(action="once"))
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", NEVER_ACKS, server.url, cwd=Path(__file__).parent
+    )
+    try:
+        await until(lambda: server.effects().keys() == sources.keys(), pause=0.1)
+    finally:
+        process.kill()
+        await process.wait()
+    await node.start_services(*services_of(sources, note_and_emit))
+    # It has the same key, so it comes after the repeat.
+    await node.publish(Job(action="then"))
+    await until(lambda: all("then" in notes for notes in server.effects().values()), pause=0.1)
+    assert server.effects() == {group: ["once", "then"] for group in sources}
+    assert await emitters(node) == dict.fromkeys(sources, 2)
+
+
+async def test_a_handler_waits_for_the_late_commit_or_the_rollback_of_an_earlier_attempt(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    node = await tidings_node(*services_of(sources, note_and_emit, timeout=120), outbox=server.url)
+    claim = "insert into tidings.inbox select unnest(%s::text[]), 'jobs', '', %s"
+    with psycopg.connect(server.url) as earlier:
+        for end in ("commit", "rollback"):
+            earlier.execute(claim, [list(sources), end])
+            await node.publish(Job(action=end), id=end)
+            await until(lambda: len(server.run("select 1 from pg_locks where not granted")) == 7)
+            earlier.execute(end)
+            await node.wait_until_settled()
+    assert server.effects() == {group: ["rollback"] for group in sources}
+
+
+async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledged(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    conflicts, loans = Counter[str](), {}
+
+    async def body(job: Job, cx: tidings.Cx) -> None:
+        db = loans[cx.group] = cx.db
+        await note_and_emit(job, cx)
+        match job.action:
+            case "caught":
+                with suppress(Exception):
+                    await execute(db, "select 1 / 0")
+            case "savepoint":
+                with suppress(Exception):
+                    async with entering(
+                        db.transaction() if "pool" in cx.group else db.begin_nested()
+                    ):
+                        await note(cx, "undone")
+                        await execute(db, "select 1 / 0")
+            case "commit":
+                await finish(db.commit())
+            case "rollback":
+                await finish(db.rollback())
+            case "sql commit" | "sql rollback":
+                with suppress(Exception):
+                    await execute(db, job.action.removeprefix("sql"))
+                await note(cx, "outside")
+                await execute(db, "commit")
+            case "deferred":
+                await execute(db, "insert into uniques values (1), (1)")
+            case "conflict" if conflicts[cx.group] < 2:
+                conflicts[cx.group] += 1
+                await execute(db, "do $$ begin raise serialization_failure; end $$")
+            case "refused":
+                cx.emit(Done(), id="no spaces")
+            case "skip":
+                raise tidings.Skip
+
+    errors = {
+        "caught": "has caught an SQL error",
+        "commit": "must not commit",
+        "rollback": "has ended",
+        "sql commit": "has ended",
+        "sql rollback": "has ended",
+        "deferred": "uniques_n_key",
+        "refused": "visible ASCII",
+    }
+    node = await tidings_node(*services_of(sources, body), outbox=server.url)
+    # A success in the middle keeps the circuit breaker closed.
+    actions = [*list(errors)[:4], "savepoint", *list(errors)[4:], "skip", "conflict"]
+    await node.publish_all(Job(action=action) for action in actions)
+    await node.advance(timeout=120)
+    emitted = await emitters(node)
+    for group in sources:
+        kept = ["commit"] * ("session" in group) + ["conflict", "savepoint"]
+        assert (server.effects()[group], emitted[group]) == (kept, len(kept)), group
+        dead = {it.event.json()["action"]: it.error for it in await node.dead_letters(group)}
+        assert dead.keys() == errors.keys() - kept, group
+        assert all(errors[action] in error for action, error in dead.items()), dead
+        with pytest.raises(Exception, match=r"has ended|is closed"):
+            await execute(loans[group], "select 1")
+    assert server.n_open_transactions() == 0
+
+
+@pytest.mark.filterwarnings("ignore:transaction already deassociated")
+@pytest.mark.parametrize("interruption", ["timeout", "stop"])
+async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
+    interruption: str, server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    started, ended, may_go_on = set[str](), set[str](), False
+
+    async def stubborn(job: Job, cx: tidings.Cx) -> None:
+        with suppress(Exception, asyncio.CancelledError):
+            await note(cx, "early")
+        started.add(cx.group)
+        while not may_go_on:
+            with suppress(asyncio.CancelledError):
+                await pause(cx)
+        for step in (cx.db.rollback, lambda: note(cx, "late"), cx.db.commit):
+            with suppress(Exception):
+                await finish(step())
+        ended.add(cx.group)
+
+    services = services_of(sources, stubborn, timeout=0.5 if interruption == "timeout" else 600)
+    node = await tidings_node(*services, outbox=server.url)
+    await node.publish(Job(action="interrupted"))
+    try:
+        await until(lambda: started == sources.keys())
+        if interruption == "timeout":
+            await node.wait_until_settled()
+            for group in sources:
+                assert "timeout of 0.5 s" in (await node.dead_letters(group))[0].error
+        await node.stop_services()
+        await until(lambda: server.n_open_transactions() == 0)
+    finally:
+        may_go_on = True
+    await until(lambda: ended == sources.keys())
+    await node.start_services(*services_of(sources, note_and_emit))
+    await node.publish(Job(action="next"))
+    await node.wait_until_settled()
+    notes = ["interrupted"] * (interruption == "stop") + ["next"]
+    assert server.effects() == dict.fromkeys(sources, notes)
+
+
+async def test_outages_make_no_dead_letters_and_name_their_causes(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    started, has_crashed = set[str](), False
+
+    async def body(job: Job, cx: tidings.Cx) -> int:
+        started.add(cx.group)
+        while not has_crashed:
+            await pause(cx)
+        try:
+            return await note_and_emit(job, cx)
+        except Exception:
+            raise tidings.Fatal("this handler blames the event for everything") from None
+
+    async def wait_for_cause(cause: str, groups: list[str]) -> None:
+        async with asyncio.timeout(120):
+            for group in groups:
+                path = f"/v1/groups/{group}"
+                while cause not in str((await operate(node, "GET", path)).get("unavailable")):
+                    await asyncio.sleep(0.2)
+
+    server.run("delete from tidings.relay")
+    node = await tidings_node(*services_of(sources, body, timeout=120))
+    await node.publish(Job(action="first"))
+    await until(lambda: started == sources.keys())
+    server.crash()
+    has_crashed = True
+    try:
+        # The pools of psycopg wait for the server instead of failing.
+        await wait_for_cause("cannot connect", [it for it in sources if "pool" not in it])
+    finally:
+        server.start()
+    for cause, change in [
+        ("[outbox.NAME]", "alter table tidings.inbox rename to missing"),
+        ("tidings outbox sql", "alter table tidings.missing rename to inbox"),
+    ]:
+        await node.advance(seconds=5, timeout=120)
+        await wait_for_cause(cause, list(sources))
+        server.run(change)
+    server.run("insert into tidings.relay (name) values ('tidings-serve-test')")
+    await node.advance(minutes=1)
+    assert server.effects() == {group: ["first"] for group in sources}
+
+    # The stale connections of the pools cost no further delivery.
+    server.run(
+        """select pg_terminate_backend(pid) from pg_stat_activity
+        where backend_type = 'client backend' and pid <> pg_backend_pid()"""
+    )
+    replies = (node.ask(group, AskedJob(key=group), timeout=60) for group in sources)
+    assert set(await asyncio.gather(*replies)) == {1}
+
+
+async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    database = tidings.Postgres(sources["asyncpg-session"])
+    service = tidings.Service("sink", database=database, retry=ONCE, batch=tidings.Batching(5, 1))
+    sizes, is_mended = [], False
+
+    @service.on
+    async def store(batch: tidings.Batch[Job, AsyncSession]) -> None:
+        sizes.append(len(batch))
+        for item in batch:
+            assert_type(batch.db, AsyncSession).add(
+                Purchase(service="batch", note=item.event.action)
+            )
+            await batch.db.commit()
+            if item.event.action == "skip":
+                item.fail(tidings.Skip())
+            elif item.event.action == "bad" and not is_mended:
+                item.fail(tidings.Fatal())
+
+    @service.on_dead_letter
+    async def react(job: Job, _: tidings.FinalError, cx: tidings.DbCx[AsyncSession]) -> None:
+        assert_type(cx.db, AsyncSession).add(Purchase(service="reaction", note=job.action))
+
+    @service.cron("0 2 1 1 *")
+    async def yearly(_: tidings.Tick, cx: tidings.DbCx[AsyncSession]) -> None:
+        cx.emit(Done(text="kept"), delay=3600)
+        cx.emit(tidings.RawEvent("results", "binary.v1", b"\xff"))
+
+    @service.on_any("results")
+    async def other(_: tidings.AnyEvent, cx: tidings.DbCx[AsyncSession]) -> None:
+        cx.db.add(Purchase(service="any", note=cx.event_type))
+        if cx.event_type == "binary.v1":
+            await cx.db.rollback()
+
+    node = await tidings_node(service, repeat_every_event=True, outbox=server.url)
+    await node.publish_all(Job(action=action) for action in ["1", "skip", "2", "bad", "3"])
+    await node.wait_until_settled()
+    await operate(node, "POST", "/v1/schedules/sink.yearly/run", {})
+    await node.advance(minutes=30)
+    assert sizes[:2] == [5, 2]
+    assert server.effects() == {"batch": ["1", "2", "3"], "reaction": ["bad"]}
+    assert b"\xff" in [dead.event.payload for dead in await node.dead_letters(service)]
+    is_mended = True
+    await operate(node, "POST", "/v1/groups/sink/dead/redrive", {"all": True})
+    await node.advance(minutes=31)
+    assert server.effects()["batch"] == ["1", "2", "3", "bad"]
+    assert "done.v1" in server.effects()["any"]
+
+
+async def test_within_publishes_at_the_commit_and_needs_a_transaction_but_no_node(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    node = await tidings_node(outbox=server.url)
+    async with tidings.AsyncClient(server="http://127.0.0.1:1") as cut_off:
+        with tidings.Client() as blocking:
+            for group, source in sources.items():
+                client: Any = blocking if "blocking" in group else cut_off
+                connect: Any = getattr(source, "connection", getattr(source, "connect", source))
+                async with entering(connect()) as db:
+                    if group == "async-pool":
+                        with pytest.raises(tidings.TransactionError, match="needs a transaction"):
+                            await client.publish(Done(), within=db)
+                        await db.set_autocommit(False)
+                    for end in (db.rollback, db.commit):
+                        await finish(client.publish(Done(text=f"{group}\0%s:x"), within=db))
+                        await finish(end())
+                    with pytest.raises(ValueError, match="exceed 1048576 bytes"):
+                        await finish(client.publish(Done(text="x" * 2**20), within=db))
+                for wrong in (source, None):
+                    with pytest.raises(tidings.TransactionError, match="session or a connection"):
+                        await finish(client.publish(Done(), within=wrong))
+    assert await node.published(Done) == [Done(text=f"{group}\0%s:x") for group in sources]
+    with pytest.raises(tidings.Refused, match="text"):
+        await node.publish(tidings.RawEvent("results", "done.v1", {"text": 1}))
+
+
+async def test_sqlalchemy_2_1_10_flushes_by_class_name_and_events_keep_the_order_of_commits(
+    server: Server, sources: Sources
+) -> None:
+    assert version("sqlalchemy") == "2.1.10"
+    server.run("delete from tidings.outbox")
+    tables = []
+    with sources["blocking-session"].begin() as session:
+
+        @event.listens_for(session.connection(), "after_cursor_execute")
+        def overtake(_connection: object, _cursor: object, sql: str, *_: object) -> None:
+            tables.append(sql.split()[2])
+            if len(tables) == 1:
+                server.run(
+                    """insert into tidings.outbox (topic, type, data)
+                    values ('results', 'done.v1', '{"text": "first"}')"""
+                )
+
+        session.add_all([Purchase(service="", note=""), Outbox(data={"text": "second"})])
+    assert tables == ["tidings.outbox", "effects"]
+    in_order = server.run("delete from tidings.outbox returning seq, data->>'text'")
+    assert [text for _, text in sorted(in_order)] == ["first", "second"]
+
+
+async def test_psycopg_3_3_11_and_asyncpg_0_32_0_report_a_commit_that_has_rolled_back(
+    server: Server, sources: Sources
+) -> None:
+    assert (version("psycopg"), version("asyncpg")) == ("3.3.11", "0.32.0")
+    async with sources["async-pool"].connection() as own, sources["asyncpg-engine"].connect() as it:
+        for db in ((await it.get_raw_connection()).driver_connection, own):
+            async with db.transaction() as transaction:
+                await db.execute("insert into effects values ('', '')")
+                with pytest.raises(Exception, match="division by zero"):
+                    await db.execute("select 1 / 0")
+    assert transaction.status.name == "COMMITTED"
+    assert server.effects() == {}
+
+
+async def test_a_service_that_cannot_commit_once_is_refused(sources: Sources) -> None:
+    database = tidings.Postgres(sources["blocking-engine"])
+    with pytest.raises(tidings.PlanError, match="cannot commit together"):
+        tidings.Service("a", database=database, state=int)
+    with pytest.raises(tidings.PlanError, match="cannot broadcast"):
+        tidings.Service("a", database=database, broadcast=True)
+    with pytest.raises(tidings.PlanError, match="write `def note_and_emit`"):
+        tidings.Service("a", database=database).on(note_and_emit)
+    with pytest.raises(tidings.PlanError, match="takes a pool"):
+        tidings.Postgres("postgres://localhost")  # type: ignore[arg-type]
+
+
+async def test_the_code_of_the_page_works(
+    server: Server, tidings_node: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = (ROOT / "docs/inbox.md").read_text()
+    for name, code in re.findall(r"```python\n# (.*?)\n(.*?)```", page, re.DOTALL):
+        (tmp_path / name).write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("DATABASE_URL", server.url.replace("://", "+psycopg://"))
+    server.run("create table products (id int primary key, stock int)")
+    tests = run_path(str(tmp_path / "test_catalog.py"))
+    await tests["test_an_order_takes_its_units_once"](tidings_node)
+    await sys.modules["catalog"].engine.dispose()

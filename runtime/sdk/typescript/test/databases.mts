@@ -1,0 +1,45 @@
+// A real PostgreSQL or PgBouncer in a temporary folder.
+
+import assert from "node:assert/strict";
+import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, rmSync } from "node:fs";
+import { type AddressInfo, createServer } from "node:net";
+import pg from "pg";
+import { root, until } from "./support.mts";
+
+export async function serve(program: "postgres" | "pgbouncer", ...args: string[]) {
+  const free = createServer().listen(0, "127.0.0.1");
+  await once(free, "listening");
+  const port = String((free.address() as AddressInfo).port);
+  await once(free.close(), "close");
+  const folder = mkdtempSync("/tmp/tidings-");
+  const url = `postgres://postgres@127.0.0.1:${port}/postgres`;
+  const pool = new pg.Pool({ connectionString: url }).on("error", () => {});
+  let child: ChildProcess;
+
+  /** The first value of each row. */
+  async function run(text: string): Promise<unknown[]> {
+    return (await pool.query({ text, rowMode: "array" })).rows?.map(([value]) => value);
+  }
+  async function start() {
+    let log = "";
+    child = spawn(`${root}/tests/postgres/serve`, [program, folder, port, ...args]);
+    child.stderr!.on("data", (chunk) => (log += chunk));
+    await until(() => {
+      assert.equal(child.exitCode, null, log);
+      return run("select 1").catch(() => false);
+    }, 50);
+  }
+  async function crash() {
+    if (child.kill("SIGQUIT")) await once(child, "exit");
+  }
+  async function stop() {
+    await pool.end();
+    await crash();
+    rmSync(folder, { recursive: true });
+  }
+
+  await start();
+  return { url, port, pool, run, start, crash, stop };
+}

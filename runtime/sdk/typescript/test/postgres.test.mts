@@ -1,0 +1,347 @@
+// The inbox and the outbox on a real PostgreSQL. Services have one attempt, so each failure shows as a dead letter.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { type TestContext, after, test } from "node:test";
+import pg from "pg";
+import postgresJs from "postgres";
+import {
+  type AnyService,
+  Client,
+  type DbCx,
+  Fatal,
+  Skip,
+  type StatelessOptions,
+  event,
+  postgres,
+  service,
+} from "tidings";
+import { type TestNode, type TestNodeOptions, testNode } from "tidings/testing";
+import { z } from "zod";
+import { serve } from "./databases.mts";
+import {
+  Add,
+  COUNT,
+  Noted,
+  compilePage,
+  execute,
+  recordingLogger,
+  root,
+  until,
+} from "./support.mts";
+
+type Cx = DbCx<pg.PoolClient>;
+
+const Job = event({
+  topic: "jobs",
+  type: "job.v1",
+  key: () => "a",
+  data: z.string(),
+  reply: z.int(),
+});
+
+const tidings = (...args: string[]) => execute(process.env.TIDINGS_BIN || "tidings", args);
+
+const server = await serve("postgres");
+after(server.stop);
+await server.run("create role service login");
+await server.run((await tidings("outbox", "sql", "--service-role", "service")).stdout);
+await server.run(
+  "create table effects (note text); create table uniques (n int unique initially deferred)",
+);
+await server.run("grant all on effects, uniques to service");
+const serviceUrl = server.url.replace("postgres@", "service@");
+
+const effects = () => server.run("select note from effects order by 1");
+const locks = (condition: string) => server.run(`select 1 from pg_locks where ${condition}`);
+const note = (db: pg.PoolClient, text: string) =>
+  db.query("insert into effects values ($1)", [text]);
+
+async function noteAndEmit(text: string, cx: Cx): Promise<number> {
+  await note(cx.db, text);
+  cx.emit(Noted, text);
+  return cx.attempt;
+}
+
+/** Its pool has one connection for eight workers, so a leaked connection stops it. */
+function ledger(options: StatelessOptions = {}, connectionString = serviceUrl) {
+  const pool = new pg.Pool({ connectionString, max: 1, allowExitOnIdle: true });
+  return service("ledger", { database: postgres(pool), retry: { attempts: 1 }, ...options });
+}
+
+async function start(t: TestContext, services: AnyService[], options: TestNodeOptions = {}) {
+  await server.run("delete from effects");
+  const node = await testNode(...services, {
+    outbox: server.url,
+    logger: recordingLogger(),
+    ...options,
+  });
+  t.after(() => node.stop());
+  return node;
+}
+
+async function operate(node: TestNode, path: string, body?: object): Promise<any> {
+  const headers = { "content-type": "application/json" };
+  const response = await fetch(
+    node.url + path,
+    body && { method: "POST", headers, body: JSON.stringify(body) },
+  );
+  assert.ok(response.ok, await response.clone().text());
+  return response.json();
+}
+
+function versionOf(name: string): string {
+  return JSON.parse(readFileSync(`${root}/node_modules/${name}/package.json`, "utf8")).version;
+}
+
+test("through PgBouncer, a repeat changes nothing, and two sources may share an id", async (t) => {
+  const bouncer = await serve("pgbouncer", server.port);
+  t.after(bouncer.stop);
+  const pooled = ledger({ propagate: ["tenant"] }, bouncer.url).on(Job, noteAndEmit);
+  const node = await start(t, [pooled], { repeatEveryEvent: true });
+  for (const source of ["east", "west", "east"]) {
+    const headers = { source, Tenant: "acme", other: "x", causationid: "6" };
+    assert.ok(!(await node.publish(Job, source, { id: "7", headers })).isDuplicate);
+    await node.advance("30m");
+  }
+  // The first outcome is discarded, so the reply comes from the inbox.
+  assert.equal(await node.ask(pooled, Job, "asked"), 1);
+  assert.deepEqual(await node.published(Noted), ["east", "west", "asked"]);
+  assert.deepEqual(await effects(), ["asked", "east", "west"]);
+  const [first] = (await operate(node, "/v1/topics/notes/events")).events;
+  assert.equal(first.id, "5c30aece-263b-8caf-a78e-2c2446e8973a");
+  assert.deepEqual(Object.fromEntries(first.headers), {
+    causationid: "7",
+    source: "ledger",
+    causationrounds: "881f22f1:1",
+    Tenant: "acme",
+  });
+});
+
+test("a kill between commit and ack doubles nothing, and loses neither event nor reply", async (t) => {
+  const node = await start(t, []);
+  const successor = () => ledger().on(Add, (_, cx) => noteAndEmit("again", cx));
+  // Only a group that exists can be asked.
+  await (await node.start(successor())).stop();
+  const reply = node.ask("ledger", Add, { key: "a", by: 1 }, { timeout: "100s" });
+  const env = { TIDINGS_CLIENT__SERVER: node.url };
+  const killed = execute(process.execPath, [`${import.meta.dirname}/killed.mts`, server.url], {
+    env,
+    signal: t.signal,
+  });
+  await assert.rejects(killed, { signal: "SIGKILL" });
+  await node.start(successor());
+  assert.equal(await reply, 42);
+  assert.deepEqual([await node.published(Noted), await effects()], [["killed"], ["killed"]]);
+});
+
+test("a handler waits for the late commit or the rollback of an earlier attempt", async (t) => {
+  const node = await start(t, [ledger().on(Job, noteAndEmit)]);
+  const earlier = await server.pool.connect();
+  t.after(() => earlier.release(true));
+  for (const end of ["commit", "rollback"]) {
+    await earlier.query(`begin; insert into tidings.inbox values ('ledger', 'jobs', '', '${end}')`);
+    await node.publish(Job, end, { id: end });
+    await until(async () => (await locks("not granted")).length > 0);
+    await earlier.query(end);
+    await node.settle();
+  }
+  assert.deepEqual(await effects(), ["rollback"]);
+});
+
+test("only a transaction that the handler has left intact is acknowledged", async (t) => {
+  const ignoring =
+    (...statements: string[]) =>
+    async (cx: Cx) => {
+      for (const sql of statements) await cx.db.query(sql).catch(() => {});
+    };
+  const outside = "insert into effects values ('outside')";
+  const conflict = "do $$ begin raise serialization_failure; end $$";
+  let nConflicts = 0;
+  let loan!: pg.PoolClient;
+  // The successes in between keep the circuit breaker closed.
+  const cases: Record<string, [(cx: Cx) => unknown, RegExp?]> = {
+    caught: [ignoring("select 1 / 0"), /has caught an SQL error/],
+    commit: [ignoring("/* a tag */ COMMIT", outside), /has ended/],
+    rollback: [ignoring("rollback", outside), /has ended/],
+    savepoint: [ignoring("savepoint a", outside, "select 1 / 0", "rollback to a")],
+    hiddenCommit: [(cx) => cx.db.query("select 1; commit"), /must not commit/],
+    hiddenRollback: [ignoring("select 1; rollback", outside), /has ended/],
+    deferred: [ignoring("insert into uniques values (1), (1)"), /uniques_n_key/],
+    conflict: [(cx) => ++nConflicts < 3 && cx.db.query(conflict)],
+    endlessConflict: [(cx) => cx.db.query(conflict), /serialization_failure/],
+    parameters: [(cx) => cx.db.query("select 1", [1]), /supplies 1 parameters/],
+    refused: [(cx) => cx.emit(Noted, "", { headers: { Source: "" } }), /is set by tidings/],
+    skip: [() => Promise.reject(new Skip())],
+    release: [(cx) => (loan = cx.db).release()],
+  };
+  const handle = async (name: string, cx: Cx) => {
+    await noteAndEmit(name, cx);
+    await cases[name]![0](cx);
+  };
+  const node = await start(t, [ledger().on(Job, handle)]);
+  await node.publishAll(Job, Object.keys(cases));
+  const dead = await node.deadLetters();
+  for (const [name, [, error = /^$/]] of Object.entries(cases))
+    assert.match(dead.find(({ event }) => event.data === name)?.message ?? "", error);
+  await assert.rejects(loan.query(outside), /has ended/);
+  assert.deepEqual(await node.published(Noted), ["savepoint", "conflict", "release"]);
+  assert.deepEqual(await effects(), ["conflict", "release", "savepoint"]);
+});
+
+test("after a timeout or a lost lease, a handler holds no lock and cannot write", async (t) => {
+  const loans: pg.PoolClient[] = [];
+  const mayEnd = Promise.withResolvers<void>();
+  const stubborn = async (_: unknown, cx: Cx) => {
+    await note(cx.db, `call ${loans.push(cx.db)}`);
+    await mayEnd.promise;
+  };
+  const node = await start(t, [
+    ledger({ timeout: "10m" }).on(Add, stubborn, { timeout: 300 }).on(Job, stubborn),
+  ]);
+  const isLocked = async () => (await locks("relation = 'effects'::regclass")).length > 0;
+  await node.publish(Add, { key: "b", by: 1 });
+  await until(() => loans.length === 1);
+  assert.match((await node.deadLetters())[0]!.message, /timeout of 300 ms/);
+  await node.publish(Job, "");
+  await until(() => loans.length === 2 && isLocked());
+  await tidings("--server", node.url, "service", "restart", "ledger");
+  await until(async () => !(await isLocked()), 50);
+  for (const loan of loans) await assert.rejects(note(loan, "late"), /has ended/);
+  mayEnd.resolve();
+  await node.advance("1m");
+  assert.deepEqual(await effects(), ["call 3"]);
+});
+
+test("outages make no dead letters, name their causes, and end no process", async (t) => {
+  const handle = async (text: string, cx: Cx) => {
+    if (text === "first" && cx.attempt === 1) await server.crash();
+    return noteAndEmit(text, cx).catch(() => Promise.reject(new Fatal("the event is blamed")));
+  };
+  await server.run("delete from tidings.relay");
+  const node = await start(t, [ledger().on(Job, handle)], { outbox: undefined });
+  const expectCause = async (cause: RegExp) => {
+    await node.advance("10s");
+    assert.match(JSON.stringify((await operate(node, "/v1/groups/ledger")).unavailable), cause);
+  };
+  await node.publish(Job, "first");
+  await expectCause(/ECONNREFUSED/).finally(server.start);
+  await expectCause(/\[outbox.NAME\]/);
+  await server.run("alter table tidings.inbox rename to missing");
+  await expectCause(/tidings outbox sql/);
+  await server.run("alter table tidings.missing rename to inbox");
+  await server.run("insert into tidings.relay (name) values ('tidings-serve-test')");
+  await node.advance("10s");
+  await server.run("select pg_terminate_backend(pid) from pg_stat_activity where query = 'commit'");
+  assert.equal(await node.ask("ledger", Job, "stale"), 1);
+  assert.deepEqual(await effects(), ["first", "stale"]);
+});
+
+test("batches, reactions, catch-alls and ticks get transactions", async (t) => {
+  const sizes: number[] = [];
+  let isMended = false;
+  const sink = ledger({ batch: { size: 5, wait: "1s" } })
+    .onBatch(
+      Job,
+      async (items, cx) => {
+        sizes.push(items.length);
+        for (const item of items) {
+          await note(cx.db, item.data);
+          if (item.data === "skip") item.fail(new Skip());
+          if (item.data === "bad" && !isMended) item.fail(new Fatal());
+        }
+      },
+      { onDeadLetter: (_, __, cx) => note(cx.db, "reaction") },
+    )
+    .cron("yearly", "0 2 1 1 *", (_, cx) => cx.emit(Noted, "later", { delay: "1h" }))
+    .onAny("notes", (text, cx) => note(cx.db, String(text)));
+  const node = await start(t, [sink], { repeatEveryEvent: true });
+  await node.publishAll(Job, ["1", "skip", "2", "bad", "3"]);
+  await node.settle();
+  await operate(node, "/v1/schedules/ledger.yearly/run", {});
+  await node.advance("30m");
+  assert.deepEqual(sizes.slice(0, 2), [5, 2]);
+  assert.deepEqual(await effects(), ["1", "2", "3", "reaction"]);
+  isMended = true;
+  await operate(node, "/v1/groups/ledger/dead/redrive", { all: true });
+  await node.advance("31m");
+  assert.deepEqual(await effects(), ["1", "2", "3", "bad", "later", "reaction"]);
+});
+
+test("within publishes at the commit, and needs a transaction but no node", async (t) => {
+  const List = event({ topic: "lists", type: "list.v1", key: null, data: z.array(z.int()) });
+  const node = await start(t, []);
+  const cutOff = new Client({
+    server: "http://127.0.0.1:1",
+    timeout: 100,
+    logger: recordingLogger(),
+  });
+  const within = await server.pool.connect();
+  await within.query("set role service");
+  t.after(() => within.release(true));
+  t.after(() => cutOff.close());
+  for (const wrong of [within, server.pool, undefined as never])
+    await assert.rejects(node.publish(List, [], { within: wrong }), { name: "TransactionError" });
+  await within.query("begin");
+  const unawaited = assert.rejects(node.publish(List, [0], { within }), {
+    name: "TransactionError",
+  });
+  await Promise.all([within.query("rollback"), unawaited]);
+  for (const end of ["rollback", "commit"]) {
+    await within.query("begin");
+    await cutOff.publish(List, [], { within });
+    await assert.rejects(node.publish(Noted, "x".repeat(2 ** 20), { within }), /exceed 1048576/);
+    assert.equal(await node.publish(List, [1], { within, id: end }), end);
+    await within.query(end);
+  }
+  assert.deepEqual(await node.published(List), [[], [1]]);
+  await until(() =>
+    node.publishRaw("lists", { type: "list.v1", data: "" }).then(
+      () => false,
+      ({ status }) => status === 422,
+    ),
+  );
+});
+
+test("after a caught error, pg 8.23.1 commits nothing in silence, and postgres.js 4.3.0 throws", async (t) => {
+  assert.deepEqual([versionOf("pg"), versionOf("postgres")], ["8.23.1", "4.3.0"]);
+  const [client, sql] = [await server.pool.connect(), postgresJs(server.url)];
+  t.after(() => Promise.all([client.release(true), sql.end()]));
+  await assert.rejects(client.query("begin; select 1 / 0"));
+  assert.equal((await client.query("commit")).command, "ROLLBACK");
+  await assert.rejects(sql.begin((sql) => sql`select 1 / 0`.catch(() => {})));
+});
+
+test("pg 8.23.1 and postgres.js 4.3.0 change a json parameter, but not $1::text::json", async (t) => {
+  const sql = postgresJs(server.url);
+  t.after(() => sql.end());
+  const withPg = async (cast: string, value: unknown) =>
+    (await server.pool.query(`select $1::${cast}::text as json`, [value])).rows[0].json;
+  assert.equal(await withPg("json", []), "{}");
+  await assert.rejects(withPg("json", [1]), { code: "22P02" });
+  assert.equal(await withPg("text::json", "[1]"), "[1]");
+  const [row] = await sql`select ${"[1]"}::json::text as twice, ${"[1]"}::text::json::text as once`;
+  assert.deepEqual({ ...row }, { twice: '"[1]"', once: "[1]" });
+});
+
+test("a service that cannot commit once is refused", () => {
+  const database = postgres(server.pool);
+  // @ts-expect-error: the types refuse it too.
+  assert.throws(() => service("a", { ...COUNT, database }), /cannot commit together/);
+  assert.throws(() => service("a", { broadcast: true, database }), /cannot broadcast/);
+  // @ts-expect-error: a client is no pool.
+  assert.throws(() => postgres(new pg.Client()), /takes a Pool/);
+});
+
+test("the code of docs/inbox.md compiles and works", async (t) => {
+  const cwd = await compilePage(t, "inbox.md");
+  await server.run("create table payments (order_id text, cents int)");
+  const { PATH, TIDINGS_BIN } = process.env;
+  const env = { PATH, TIDINGS_BIN, DATABASE_URL: server.url };
+  const { stdout } = await execute(process.execPath, ["payment.test.mjs"], {
+    cwd,
+    env,
+    signal: t.signal,
+  });
+  assert.match(stdout, /pass 1/);
+});
