@@ -18,7 +18,9 @@ fn new_secret() -> String {
 /// The settings of a webhook for the topic `t`, whose secrets are in the node's file `secrets`.
 fn webhook(node: &Node, name: &str, url: &str, more: &str) -> String {
     let file = node.folder.join("secrets");
-    format!("[webhook.{name}]\nurl = {url:?}\ntopics = ['t']\nsecret_file = {file:?}\n{more}\n")
+    format!(
+        "[webhook.{name}]\nurl = {url:?}\ntopics = ['t']\nstart = 'earliest'\nsecret_file = {file:?}\n{more}\n"
+    )
 }
 
 fn serve(node: &Node, webhooks: &[String]) -> Command {
@@ -130,7 +132,7 @@ fn failures_are_shown_with_the_answer_and_without_credentials() {
         false => answer("502 Bad Gateway", ""),
     });
     let cases = [
-        ("echo", echo, "404 Not Found: no route for POST /***?***=***"),
+        ("echo", echo, "404 Not Found no route for POST /***?***=***"),
         ("moved", answering(|_| answer("307 Moved\r\nlocation: /new", "")), "follow no redirects"),
         ("busy", answering(|_| answer("503 Busy\r\nretry-after: 900", "back soon")), "back soon"),
         ("silent", answering(|_| String::new()), "has not answered within 1s"),
@@ -150,14 +152,17 @@ fn failures_are_shown_with_the_answer_and_without_credentials() {
 
     let show = |(name, _, expected)| node.wait_for_text(&format!("bridge show {name}"), expected);
     let mut shown = cases.map(show).concat();
-    shown += &node.wait_for_text("status", "503 Service Unavailable: back soon");
+    shown += &node.wait_for_text("status", "503 Service Unavailable back soon");
     shown += &node.wait_for_text("status", "3 dead letters");
     shown += &node.wait_for_text("-o json dead ls", "404 Not Found");
+    wait_until(secs(60), || node.log().contains("problem: bridge.busy is failing"));
     shown += &node.log();
     for credential in ["sesame", BASIC, &secret] {
         assert!(!shown.contains(credential), "{credential} is in {shown}");
     }
-    assert!(!node.log().contains("no route for"), "an answer can quote its event");
+    for excerpt in ["no route for", "back soon"] {
+        assert!(!node.log().contains(excerpt), "an answer can quote its event");
+    }
 }
 
 #[test]

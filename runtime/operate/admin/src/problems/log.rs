@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidings_api::ProblemInfo;
+use tidings_node::shared::bridge_status::bridge_name;
 use tracing::{info, warn};
 
 use crate::metrics::{Metrics, ProblemLabel};
@@ -79,6 +80,11 @@ fn label(problem: &ProblemInfo) -> ProblemLabel {
 
 fn log(ProblemLabel { kind, subject }: &ProblemLabel, problem: &ProblemInfo) {
     let ProblemInfo { severity, title, detail, error, command, .. } = problem;
+    let error = match bridge_name(subject) {
+        // Further lines are the answer of another system, which can quote an event.
+        Some(_) => error.as_deref().and_then(|error| error.lines().next()),
+        None => error.as_deref(),
+    };
     if WARN_SEVERITY_MIN <= *severity {
         warn!(kind, subject, severity, error, command, "problem: {title}. {detail}");
     } else {

@@ -159,10 +159,11 @@ impl<R: Receiver> Sender<R> {
         Ok(())
     }
 
-    /// Only the status gets the excerpt of the answer, because the results of attempts are logged.
+    /// Only the status gets the excerpt of the answer, on a second line. The log gets the results of attempts, and
+    /// the first line of a problem's error.
     fn report(&self, reason: &str, excerpt: &str) {
         let Webhook { status, next_log_ms, .. } = &*self.webhook;
-        let shown = if excerpt.is_empty() { reason } else { &format!("{reason}: {excerpt}") };
+        let shown = if excerpt.is_empty() { reason } else { &format!("{reason}\n{excerpt}") };
         status.event_failed(shown, self.env.handle.wall_ms());
         if next_log_ms.load(Ordering::Relaxed) <= self.now_ms() {
             next_log_ms.store(self.now_ms() + LOG_INTERVAL_MS, Ordering::Relaxed);
