@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_api::{BridgeInfo, CheckInfo, GroupInfo};
 use tidings_node::error::CallError;
-use tidings_node::shared::bridge_status::bridge_group;
+use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 use tidings_types::name::GroupName;
 
 use crate::admin::Admin;
@@ -44,6 +44,16 @@ pub(crate) fn merge_bridges(
         merged.insert(both.name.clone(), both);
     }
     merged.into_values().map(|bridge| with_group(bridge, groups)).collect()
+}
+
+/// Whether a group belongs to a bridge that is failing.
+pub(crate) fn is_failing_bridge(
+    of_nodes: impl Iterator<Item = BridgeInfo>,
+    group: &GroupInfo,
+) -> bool {
+    let Some(name) = bridge_name(&group.name) else { return false };
+    let own = of_nodes.filter(|bridge| bridge.name == name);
+    merge_bridges(own, std::slice::from_ref(group)).iter().any(|bridge| bridge.state == "failing")
 }
 
 /// Adds the reports of two nodes. Positions come from the node that copied last.

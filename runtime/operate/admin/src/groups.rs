@@ -19,6 +19,7 @@ use tidings_types::seam::millis;
 
 use crate::admin::Admin;
 use crate::backlog::runnable;
+use crate::bridges::is_failing_bridge;
 use crate::error::{FindError, RemoveError};
 use crate::problems::is_failing;
 use crate::recorder::deliveries::{DeliverySummary, operator_pause};
@@ -293,7 +294,7 @@ impl Admin {
         self.add_delivery(&mut info, group, view.delivery(group.name.as_str()));
         let backlog = view.backlog(group.name.as_str());
         info.backlog = backlog.map(|it| BacklogInfo { runnable: runnable(&info, &it), ..it });
-        info.is_failing = is_failing(&info);
+        info.is_failing = is_failing(&info) || is_failing_bridge(view.bridges(), &info);
         info
     }
 

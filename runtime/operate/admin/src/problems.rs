@@ -67,11 +67,16 @@ pub(crate) fn problems(
         };
         for symptom in problems.extract_if(.., is_symptom) {
             problem.severity = problem.severity.max(symptom.severity);
+            problem.since = problem.since.or(symptom.since);
         }
         problems.push(problem);
     }
     for problem in problems.iter_mut().filter(|problem| problem.kind == "paused") {
         explain_paused_bridge(problem, groups, bridges);
+    }
+    for paused in bridges.iter().filter(|it| it.state == "paused") {
+        let group = Some(bridge_group(&paused.name));
+        problems.retain(|problem| problem.kind != "retrying" || problem.group != group);
     }
     problems.extend(bridges.iter().flat_map(notes_on_bridge));
     sort(&mut problems);
@@ -262,10 +267,10 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
 }
 
 fn of_bridge(bridge: &BridgeInfo) -> ProblemInfo {
-    let BridgeInfo { name, direction, url, lag, .. } = bridge;
-    let waiting = match (direction.as_str(), lag) {
-        ("out", Some(lag)) => format!(" {} pending.", count(*lag, "event is", "events are")),
-        _ => String::new(),
+    let BridgeInfo { name, url, lag, .. } = bridge;
+    let waiting = match lag {
+        Some(lag) => format!(" {} pending.", count(*lag, "event is", "events are")),
+        None => String::new(),
     };
     let group = bridge_group(name);
     ProblemInfo {
@@ -307,6 +312,10 @@ fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridge
 fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     let BridgeInfo { name, direction, refused, warnings, recent_loss, .. } = bridge;
     let group = bridge_group(name);
+    let (one, many, origin) = match bridge.url.starts_with("postgres:") {
+        true => ("row", "rows", "database"),
+        false => ("message", "messages", "broker"),
+    };
     let note = |kind, title: String, detail: &str| ProblemInfo {
         detail: detail.to_owned(),
         service: Some(group.clone()),
@@ -314,23 +323,22 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         command: format!("tidings bridge show {name}"),
         ..problem(1, kind, title)
     };
-    let warning =
-        |text| note("bridge_warning", format!("{group} may lose or repeat messages"), text);
+    let warning = |text| note("bridge_warning", format!("{group} may lose or repeat {many}"), text);
     let risks = warnings.iter().filter(|text| Some(*text) != recent_loss.as_ref());
     let mut notes: Vec<_> = risks.map(String::as_str).map(warning).collect();
     if let Some(loss) = recent_loss {
-        let title = format!("{group} has lost messages at its broker");
+        let title = format!("{group} has lost {many} at its {origin}");
         notes.push(ProblemInfo { severity: 3, ..note(EVENTS_LOST, title, loss) });
     }
     // The events that a bridge could not write are dead letters.
     if direction == "in" && 0 < *refused {
-        let title = format!("{group} has refused {}", count(*refused, "message", "messages"));
+        let title = format!("{group} has refused {}", count(*refused, one, many));
         // Only the bridges that serve topics at a broker have dots in their names.
         let place = match name.contains('.') {
             true => "among the dead letters at the broker".to_owned(),
             false => format!("in the topic {group}.refused"),
         };
-        let detail = format!("They cannot become events. They are {place}, with the reason.");
+        let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
         notes.push(note("refused_messages", title, &detail));
     }
     notes

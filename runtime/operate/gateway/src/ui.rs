@@ -49,6 +49,7 @@ static FILES: LazyLock<Vec<UiFile>> = LazyLock::new(|| {
         "pages.css",
         "app.js",
         "backlog-view.js",
+        "bridge-view.js",
         "chain-view.js",
         "chart.js",
         "cluster-page.js",

@@ -1,5 +1,6 @@
 // The map: topics and services with the lines between them, and the dots that stand for events.
 
+import { otherEnd } from './bridge-view.js';
 import { h } from './dom.js';
 import { age, clientName, count, duration, number, rate, short, since, sum } from './format.js';
 import { layOut, stack } from './layout.js';
@@ -238,14 +239,6 @@ function nodeView(node, isFar) {
   );
 }
 
-/** The system that a bridge connects, in a few words. */
-function otherEnd({ direction, url, remote }) {
-  const [scheme, address] = url.split('://');
-  if (scheme === 'postgres') return `outbox of ${address.split('/').at(-1)}`;
-  if (scheme.startsWith('http')) return `webhook to ${address}`;
-  return `${direction === 'in' ? 'from' : 'to'} ${scheme} ${remote}`;
-}
-
 function serviceCard(service, common) {
   const { name, problem, tone, lag, dead, bridge, rate: handled } = service;
   const handler = service.main.handler_ms;
@@ -257,7 +250,7 @@ function serviceCard(service, common) {
         problem.since && !map.isSmall ? ` for ${since(problem.since)}` : '',
       )
     : bridge
-      ? h('span.soft', otherEnd(bridge))
+      ? h('span.soft.cut', otherEnd(bridge))
       : h('span.soft', count(running, 'worker'), handler ? `, ${duration(handler.p50)} each` : '');
   return h(
     'a.service',

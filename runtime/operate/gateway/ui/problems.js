@@ -1,5 +1,6 @@
 // Shows the problems that the node reports. A kind that is unknown here is shown like all others.
 
+import { isInbound } from './bridge-view.js';
 import { resume, retryAll } from './dialogs.js';
 import { h } from './dom.js';
 import { clock, command, since } from './format.js';
@@ -15,7 +16,7 @@ export function linkOf({ kind, service }) {
 
 /** The button that helps, if a button can. */
 export function remedy({ kind, group }) {
-  if (kind === 'failing')
+  if (kind === 'failing' && !isInbound(services().find(({ name }) => name === group)))
     return h('button.button', { onclick: () => retryAll(group) }, 'Retry all now');
   return kind === 'paused' ? h('button.button', { onclick: () => resume(group) }, 'Resume') : null;
 }

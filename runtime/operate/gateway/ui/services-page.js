@@ -1,6 +1,7 @@
 // Services: which one has a problem, and why?
 
 import { backlogView, typesView } from './backlog-view.js';
+import { bridgeView, isInbound } from './bridge-view.js';
 import { chart } from './chart.js';
 import { h } from './dom.js';
 import { openPause, openSeek, restart, resume, retryAll } from './dialogs.js';
@@ -94,14 +95,17 @@ function row(service) {
     h('td.number.wide-only', rate(service.rate)),
     h('td.number.wide-only', service.skippedRate ? rate(service.skippedRate) : '–'),
     h('td.number.wide-only', service.ignoredRate ? rate(service.ignoredRate) : '–'),
-    h('td.number', number(lag)),
-    h('td.wide-only', lagChart(service)),
-    h('td.number.wide-only', lag > 5 ? age(oldest) : '–'),
+    h('td.number', lagText(service)),
+    h('td.wide-only', isInbound(service) ? null : lagChart(service)),
+    h('td.number.wide-only', lag > 5 && oldest ? age(oldest) : '–'),
     h('td.number.wide-only', number(retrying)),
     h('td.number', number(dead)),
     h('td.number.wide-only', main.handler_ms ? duration(main.handler_ms.p50) : '–'),
   );
 }
+
+/** A bridge does not know its lag while it cannot reach its source. */
+const lagText = ({ bridge, lag }) => (bridge?.lag === null ? '–' : number(lag));
 
 function lagChart({ groups, tone }) {
   const past = get('/v1/history', 60e3).value?.groups ?? {};
@@ -147,12 +151,20 @@ export function servicePage(name) {
     notices(service),
     h(
       'dl.facts',
-      fact('Handled', rate(service.rate)),
+      fact(isInbound(service) ? 'Published' : 'Handled', rate(service.rate)),
       service.skippedRate ? fact('Skipped', rate(service.skippedRate), SKIPPED_HELP) : null,
       service.ignoredRate ? fact('Ignored', rate(service.ignoredRate), IGNORED_HELP) : null,
-      fact('Lag', number(service.lag), service.lag > 5 ? `oldest ${age(service.oldest)}` : ''),
-      fact('Retrying', number(service.retrying)),
-      fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))),
+      fact(
+        'Lag',
+        lagText(service),
+        service.lag > 5 && service.oldest ? `oldest ${age(service.oldest)}` : '',
+      ),
+      isInbound(service)
+        ? fact('Refused', number(service.bridge.refused))
+        : [
+            fact('Retrying', number(service.retrying)),
+            fact('Dead letters', h('a', { href: '#/dead' }, number(service.dead))),
+          ],
       main.keyed_state
         ? [
             fact('Keys with state', number(main.keyed_state.keys), bytes(main.keyed_state.bytes)),
@@ -170,12 +182,13 @@ export function servicePage(name) {
           )
         : null,
       fact('Restarts', number(service.restarts)),
-      h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
+      isInbound(service) ? null : h('div.hour', h('dt', 'Lag, last hour'), lagChart(service)),
     ),
     h(
       'div.columns',
       h(
         'div',
+        bridgeView(service),
         backlogView(service),
         retryingView(service),
         subscriptionsView(service),
@@ -403,6 +416,7 @@ function fold(children) {
 }
 
 function describe({
+  name,
   running,
   blocked_ms: blocked,
   restarts,
@@ -418,7 +432,7 @@ function describe({
           `handles ${position(running.topic, running)} for ${duration(running.running_ms)}`,
         )
       : childState === 'running'
-        ? `idle, up for ${age(sinceMs)}`
+        ? `${name.startsWith('worker') ? 'idle, ' : ''}up for ${age(sinceMs)}`
         : '',
     blocked > 1000 ? h('span.warn', ` blocks its thread for ${age(blocked)}`) : null,
     restarts ? `, ${count(restarts, 'restart')}` : null,

@@ -219,7 +219,7 @@ function describe(name, groups) {
     topics: [...new Set(groups.flatMap((group) => group.subscriptions.map((it) => it.topic)))],
     patterns: [...new Set(groups.flatMap((group) => group.patterns))],
     publishes: topics.filter((topic) => topic.publishers.includes(name)).map((topic) => topic.name),
-    lag: total((it) => it.lag),
+    lag: bridge?.lag ?? total((it) => it.lag),
     retrying: total((it) => it.retrying),
     dead: total((it) => it.dead_letters),
     restarts: total((it) => it.restarts),

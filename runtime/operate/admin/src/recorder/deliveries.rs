@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_node::shared::bridge_status::bridge_name;
 use tidings_types::id::{GroupId, TopicId};
 
 use crate::recorder::cycles::{Cycle, Cycles};
@@ -53,6 +54,10 @@ pub(crate) struct Pause {
 
 /// The reason that is shown for a group that an operator has paused.
 pub(crate) fn operator_pause(group: &str) -> String {
+    // A webhook pauses itself with the same command.
+    if let Some(bridge) = bridge_name(group) {
+        return format!("it copies nothing; resume with `tidings bridge resume {bridge}`");
+    }
     format!("paused by an operator; resume with `tidings group resume {group}`")
 }
 

@@ -9,6 +9,7 @@ use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
+use tidings_node::shared::bridge_status::bridge_name;
 
 use crate::command::instance::instances_table;
 use crate::command::node::nodes_table;
@@ -114,11 +115,16 @@ fn show(status: &StatusInfo) -> String {
     if let Some(address) = own.and_then(|it| it.instances_address.as_ref()) {
         lines.push(format!("  admits   instances on {address}"));
     }
+    let has_problem = |group: &str| {
+        status.problems.iter().any(|it| 1 < it.severity && it.group.as_deref() == Some(group))
+    };
     for check in &status.checks {
         let mark = match check.ok {
             false => "FAIL",
             // A bridge. The node works without it.
             true if check.is_degraded => "warn",
+            // A bridge can be idle on this node while it fails on another.
+            true if bridge_name(&check.check).is_some() && has_problem(&check.check) => continue,
             true => "ok  ",
         };
         lines.push(format!("  {mark}     {}: {}", check.check, check.detail));
