@@ -181,3 +181,21 @@ fn behind_pgbouncer_the_relay_runs_beside_other_clients_and_keeps_no_session_sta
     assert_eq!(shop.bridge()["last_error"], json!(null));
     assert_eq!(state_of_all_sessions(), before);
 }
+
+/// `pg_dump` 15.20 and 18.6 restore the tables, then their rows, then their primary keys, and then their triggers.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_relay_leaves_a_half_restored_dump_alone() {
+    let postgres = Postgres::started();
+    postgres.session().run(
+        "alter table tidings.outbox_log drop constraint outbox_log_pkey; drop trigger renumber on tidings.outbox",
+    );
+    let shop = Shop::at(&postgres.url(), postgres, "");
+    shop.sql(&insert(1));
+    wait_for_problem(&shop.node, "shop", "lacks its primary key");
+    assert_eq!(shop.sql("select count(*) from tidings.relay"), ["0"]);
+
+    shop.sql("alter table tidings.outbox_log add primary key (position)");
+    shop.assert_published([1]);
+    wait_for_problem(&shop.node, "shop", "trigger renumber");
+}

@@ -82,3 +82,25 @@ fn events_flow_and_rows_are_deleted_during_a_long_dump() {
     shop.assert_published(1..=2_501);
     dump.run("commit");
 }
+
+/// In PostgreSQL 15.20 and 18.6, a deferred trigger gets the `ctid` that the row had at its insert.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_row_that_is_updated_before_its_commit_keeps_its_place() {
+    let postgres = Postgres::started();
+    let session = postgres.session();
+    session.run(&(insert_all(1..=2) + "update tidings.outbox set id = 'x' where data::text = '2'"));
+    assert_eq!(session.run("select data from tidings.outbox order by seq"), ["1", "2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_repeated_id_is_left_out_unless_its_content_differs() {
+    let shop = Shop::started();
+    for number in [1, 1, 2] {
+        shop.sql(&format!(
+            "insert into tidings.outbox (id, topic, type, data) values ('order-7', 't', 'a.v1', '{number}')"
+        ));
+    }
+    shop.assert_published([1, 2]);
+}

@@ -15,9 +15,9 @@ use crate::outbox::row::{Row, position_text};
 use crate::outbox::settings::Outbox;
 use crate::refusal::REFUSED_KIND;
 
-/// A database that falls back to an older copy can collect a published row again. Ids alone would not do, because a
-/// service may reuse them.
-const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::ContentAndTime;
+/// A service may repeat a request with its id, and a database that falls back to an older copy can collect a published
+/// row again. Ids alone would not do: after such a fallback, a sequence gives out old ids for new rows.
+const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
 /// The batch for the rows after the position `published`. The last rows are removed if they do not fit.
 pub(super) async fn build(

@@ -46,6 +46,10 @@ pub(super) enum DatabaseError {
          this database is a copy for a new purpose, run: truncate tidings.relay, tidings.outbox_log"
     )]
     OtherRelay(String),
+    #[error(
+        "a table of the schema tidings lacks its primary key, as it does while a dump is restored"
+    )]
+    NoPrimaryKey,
     #[error("the row of tidings.relay is missing")]
     NoRelayRow,
 }
@@ -76,14 +80,32 @@ impl<'a> Database<'a> {
         let client = connector.connect().await;
         let client = client.map_err(|error| DatabaseError::Connect(error.to_string()))?;
         let (database, name) = (Self { outbox, client }, literal(&outbox.name));
+        database.check_tables().await?;
         let claim = format!(
-            "insert into tidings.relay (name) values ({name}) on conflict do nothing;
+            "insert into tidings.relay (name) values ({name}) on conflict (is_only_row) do nothing;
              select name from tidings.relay"
         );
         match database.run(&claim).await?.ok_or(DatabaseError::NoRelayRow)? {
             owner if owner == outbox.name => Ok(database),
             owner => Err(DatabaseError::OtherRelay(owner)),
         }
+    }
+
+    /// A dump gets its primary keys after its rows, so a table without its key may still lack rows. And some
+    /// migration tools leave out triggers.
+    async fn check_tables(&self) -> Result<()> {
+        let keys = "select count(*) from pg_constraint where contype = 'p'
+            and conrelid in ('tidings.outbox'::regclass, 'tidings.outbox_log'::regclass, 'tidings.relay'::regclass)";
+        if self.number(keys).await? < 3 {
+            return Err(DatabaseError::NoPrimaryKey);
+        }
+        let trigger = "select count(*) from pg_trigger
+            where tgrelid = 'tidings.outbox'::regclass and tgname = 'renumber' and tgenabled <> 'D'";
+        let warning = "The trigger renumber of tidings.outbox is missing or disabled, so events can be out of order. \
+            `tidings outbox sql` prints it. Afterwards, pause and resume the outbox.";
+        let is_missing = self.number(trigger).await? == 0;
+        self.outbox.status.set_warning("trigger", is_missing.then(|| warning.to_owned()));
+        Ok(())
     }
 
     /// The highest position that the log has lost to a clean-up.
@@ -154,7 +176,8 @@ impl<'a> Database<'a> {
         let binary_data = cut("binary_data");
         let sql = format!(
             "select position, bytes, {texts}, {binary_data},
-                floor(extract(epoch from coalesce(deliver_at, time)) * 1000)::float8, deliver_at is not null
+                floor(extract(epoch from coalesce(deliver_at, time)) * 1000)::float8,
+                deliver_at is not null, refusal is not null
              from (
                 select *, sum(bytes) over (order by position) - bytes as bytes_before
                 from (select * from tidings.outbox_log where position > $1 order by position limit {ROWS_MAX}) waiting
@@ -168,13 +191,12 @@ impl<'a> Database<'a> {
 
     /// Notes the reason in each row that is refused, which keeps it from the clean-up.
     pub(super) async fn note_refusals(&self, rows: &[Row]) -> Result<()> {
-        let update = |row: &Row| {
-            let (reason, position) = (literal(row.refusal.as_ref()?), row.position);
-            Some(format!(
-                "update tidings.outbox_log set refusal = {reason} where position = {position};"
-            ))
+        let update = |Row { refusal, position, .. }: &Row| {
+            let reason = refusal.as_deref().map_or_else(|| "null".to_owned(), literal);
+            format!("update tidings.outbox_log set refusal = {reason} where position = {position};")
         };
-        let sql: String = rows.iter().filter_map(update).collect();
+        let changed = rows.iter().filter(|row| row.refusal.is_some() || row.was_refused);
+        let sql: String = changed.map(update).collect();
         if sql.is_empty() { Ok(()) } else { self.run(&sql).await.map(drop) }
     }
 
@@ -263,6 +285,7 @@ fn columns(row: &tokio_postgres::Row) -> Result<Columns<'_>> {
         data: optional(7)?.or(optional(8)?).unwrap_or_default(),
         time_ms: row.try_get(9)?,
         is_scheduled: row.try_get(10)?,
+        was_refused: row.try_get(11)?,
     })
 }
 

@@ -27,6 +27,7 @@ pub(super) struct Columns<'a> {
     /// `deliver_at` if the row has it, otherwise `time`. Milliseconds since 1970, possibly infinite.
     pub(super) time_ms: f64,
     pub(super) is_scheduled: bool,
+    pub(super) was_refused: bool,
 }
 
 #[derive(Debug, Default)]
@@ -37,13 +38,15 @@ pub(super) struct Row {
     pub(super) is_scheduled: bool,
     /// Why the row cannot become an event.
     pub(super) refusal: Option<String>,
+    /// The database notes an earlier refusal, whose report this cluster does not have.
+    pub(super) was_refused: bool,
     pub(super) n_bytes: usize,
 }
 
 impl Row {
     /// `source` is for an event whose headers name no source.
     pub(super) fn new(columns: &Columns<'_>, source: &str) -> Self {
-        let &Columns { position, n_bytes, time_ms, is_scheduled, .. } = columns;
+        let &Columns { position, n_bytes, time_ms, is_scheduled, was_refused, .. } = columns;
         let [id, topic, kind, key] = [columns.id, columns.topic, columns.kind, columns.key]
             .map(|text| String::from_utf8_lossy(text).into_owned());
         let time_ms = (0.0..=TIME_MS_MAX as f64).contains(&time_ms).then_some(time_ms as u64);
@@ -65,7 +68,7 @@ impl Row {
         } else {
             fields.as_new(0).check().err().map(|error| error.to_string())
         };
-        Self { position, topic, fields, is_scheduled, refusal, n_bytes }
+        Self { position, topic, fields, is_scheduled, refusal, was_refused, n_bytes }
     }
 
     pub(super) fn event(&self) -> NewEvent<'_> {

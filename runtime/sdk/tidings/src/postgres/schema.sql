@@ -26,6 +26,9 @@ create or replace function tidings.renumber() returns trigger
 language plpgsql security definer set search_path = '' set enable_seqscan = off as $$
 begin
     update tidings.outbox set seq = default where ctid = new.ctid;
+    if not found then -- The transaction has updated the row.
+        update tidings.outbox set seq = default where seq = new.seq;
+    end if;
     return null;
 end $$;
 
