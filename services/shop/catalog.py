@@ -7,6 +7,7 @@ from typing import Annotated
 import tidings
 from events import GoodsArrived, OrderPaid, ParcelFailed, ParcelShipped, PriceChanged, StockReported
 from fastapi import Body, FastAPI, HTTPException
+from pydantic import BaseModel
 from sqlalchemy import MetaData, select
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
@@ -31,19 +32,25 @@ class Price(Table):
     cents: Mapped[int]
 
 
+class Offer(BaseModel):
+    sku: str
+    cents: int
+    stock: int
+
+
 engine = create_async_engine(os.environ["DATABASE_URL"], pool_size=10, pool_pre_ping=True)
 sessions = async_sessionmaker(engine, expire_on_commit=False)
 catalog = tidings.Service("catalog", database=tidings.Postgres(sessions))
 app = FastAPI(lifespan=catalog.lifespan)
 
 
-@app.get("/products")
+@app.get("/products", response_model=list[Offer])
 async def list_products() -> list[Product]:
     async with sessions() as session:
         return list(await session.scalars(select(Product).order_by(Product.sku)))
 
 
-@app.put("/products/{sku}/price")
+@app.put("/products/{sku}/price", response_model=Offer)
 async def set_price(sku: str, cents: Annotated[int, Body(embed=True, gt=0, lt=2**31)]) -> Product:
     """The outbox: the event is published if, and only if, the new price is committed."""
     async with sessions.begin() as session:

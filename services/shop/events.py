@@ -36,6 +36,6 @@ class PriceChanged(tidings.Event, topic="prices", type="price.changed.v1", key="
     cents: int
 
 
-class StockReported(tidings.Event, topic="stock-reports", type="stock.reported.v1"):
+class StockReported(tidings.Event, topic="stock-reports", type="stock.reported.v1", key=None):
     day: date
     stock: dict[str, int]

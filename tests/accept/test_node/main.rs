@@ -49,9 +49,14 @@ fn main() -> tidings::Result<()> {
         Some("users") => tidings_users::add_to(Node::from_env()?),
         Some("notifications") => tidings_notifications::add_to(Node::from_env()?),
         Some("analytics") => tidings_analytics::add_to(Node::from_env()?),
+        Some("orders") => add_orders(Node::from_env()?),
         _ => node_of_arguments()?,
     };
     runtime.build().expect("the system has room for threads").block_on(node.run())
+}
+
+fn add_orders(node: Node) -> Node {
+    node.service(|| tidings_orders::Orders).routes(tidings_orders::routes)
 }
 
 fn node_of_arguments() -> tidings::Result<Node> {
@@ -78,7 +83,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "reminders" => node.service(move || Reminders(handled.clone())),
         "alarms" => node.service(move || Alarms(handled.clone())),
         "profiles" => node.service(|| Profiles).routes(profile_routes),
-        "orders" => node.service(|| tidings_orders::Orders).routes(tidings_orders::routes),
+        "orders" => add_orders(node),
         "hoard" => node.service(|| Hoard).service(|| Profiles).routes(profile_routes),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
