@@ -63,6 +63,7 @@ fn run_failing_handlers(postgres: &Postgres, url: String) {
     a_commit_after_an_error_reports_success(&it.sql);
     failures_leave_no_trace_and_no_open_transaction(&it);
     conflicts_are_repeated_without_an_attempt(&it);
+    a_commit_after_the_last_timeout_gets_no_reaction(&it);
 }
 
 /// This is why the result of a commit proves nothing.
@@ -123,6 +124,21 @@ fn conflicts_are_repeated_without_an_attempt(it: &Ledger) {
     assert_eq!((it.traces("conflict"), it.sql.number("select n from counter")), ([2, 2], 2));
 }
 
+/// Otherwise both the change and its compensation would take effect. A slow machine may time out before the commit.
+fn a_commit_after_the_last_timeout_gets_no_reaction(it: &Ledger) {
+    it.sql.run(HOLD_COMMITS);
+    it.publish("entries", &with(entry("slow"), "type", "hurried.v1"));
+    wait_until(PATIENCE, || {
+        let group = it.node.json("/v1/groups/ledger");
+        group["unavailable"].is_string() || group["lag"] == 0
+    });
+    it.sql.run("select pg_advisory_unlock(1)");
+    it.node.wait_until_settled();
+    // This waits for all commits.
+    it.sql.run("select pg_advisory_lock(1)");
+    assert!(it.n_effects("ledger", "slow") + it.n_effects("reaction", "slow") <= 1);
+}
+
 /// One event opens no circuit breaker, and its handler calls every SQL error fatal. The role has only the documented
 /// rights. The server would forget its last commits in a crash, unless the inbox makes them durable.
 #[test]
@@ -136,6 +152,9 @@ fn a_database_that_is_unprepared_or_down_makes_no_dead_letter() {
     it.assert_waits_with("tidings outbox sql");
     it.sql.run(&tidings("outbox sql --service-role ledger").text());
     it.assert_waits_with("[outbox.NAME]");
+    it.sql.run("alter table tidings.inbox drop constraint inbox_pkey");
+    it.assert_waits_with("42P10");
+    it.sql.run("alter table tidings.inbox add primary key (consumer_group, topic, source, id)");
     it.sql.run(PRETEND_RELAY);
     it.node.wait_until_settled();
 

@@ -71,6 +71,7 @@ impl Service for Ledger {
             .retry(once())
             .timeout(1.secs())
             .on_dead_letter(Self::given_up)
+            .on_dead_letter(Self::hurried_given_up)
     }
 }
 
@@ -92,6 +93,15 @@ impl Ledger {
 
     async fn hurried(&mut self, Hurried(entry): Hurried, cx: &mut Cx) -> Handled {
         self.entry(entry, cx).await
+    }
+
+    async fn hurried_given_up(
+        &mut self,
+        Hurried(entry): Hurried,
+        error: &FinalError,
+        cx: &mut Cx,
+    ) -> Handled {
+        self.given_up(entry, error, cx).await
     }
 
     async fn given_up(&mut self, entry: Entry, _: &FinalError, cx: &mut Cx) -> Handled {
@@ -135,7 +145,7 @@ impl Plain {
         cx.reply(&name);
         let reply = serde_json::to_string(&name)?;
         cx.emit(Booked { name });
-        for row in cx.take_outbox_rows()? {
+        for row in cx.take_outbox_rows().await? {
             tx.execute(emit, &columns(&row)).await?;
         }
         tx.query_one(finish, &[&group, &topic, &source, &id, &reply]).await?;

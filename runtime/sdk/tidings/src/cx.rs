@@ -131,8 +131,8 @@ impl Cx {
     ///
     /// # Errors
     /// A fatal failure in the cases that [`emit`](Self::emit) lists.
-    pub fn take_outbox_rows(&mut self) -> Result<Vec<OutboxRow>, Failure> {
-        self.emitted.take_rows(self.context.publisher())
+    pub async fn take_outbox_rows(&mut self) -> Result<Vec<OutboxRow>, Failure> {
+        self.emitted.take_rows(self.context.publisher()).await
     }
 
     /// Sets a timer of this key in a [stateful](crate::state::Stateful) service, if this handler call succeeds.

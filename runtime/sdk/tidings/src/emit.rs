@@ -167,7 +167,10 @@ impl Emitted {
     }
 
     /// Removes the events, so that an outbox publishes them instead of the ack. The reply stays.
-    pub(crate) fn take_rows(&mut self, publisher: &Publisher) -> Result<Vec<OutboxRow>, Failure> {
+    pub(crate) async fn take_rows(
+        &mut self,
+        publisher: &Publisher,
+    ) -> Result<Vec<OutboxRow>, Failure> {
         if let Some(problem) = &self.problem {
             return Err(Failure::fatal(problem.as_str()));
         }
@@ -180,7 +183,9 @@ impl Emitted {
             for event in Records::parse(section)?.events() {
                 rows.push(OutboxRow::new(first_type.topic, &event?.as_new(), is_scheduled));
             }
-            other_types.into_iter().chain([first_type]).for_each(|it| publisher.announce(it));
+            for event_type in other_types.into_iter().chain([first_type]) {
+                publisher.announce(event_type).await?;
+            }
         }
         Ok(rows)
     }

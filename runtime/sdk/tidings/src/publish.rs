@@ -2,7 +2,7 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt::Write;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -14,7 +14,6 @@ use tidings_core::stored::StoredEvent;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish;
-use tidings_node::telemetry::spans::PublishSpans;
 use tidings_types::effect::Refused;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -23,15 +22,15 @@ use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT};
 use tidings_types::name::TopicName;
 use tidings_types::offset::{EventPosition, Offset};
 use tidings_types::seam::millis;
-use tokio::runtime::Handle;
+use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
 use crate::codec::EncodeError;
 use crate::event::{Event, EventId, EventType};
-use crate::outbox::OutboxRow;
 
 mod ask;
 mod error;
+mod outbox;
 mod wait;
 
 pub use ask::{AskError, Request};
@@ -118,7 +117,7 @@ pub struct Publisher {
     /// it.
     topics: Arc<RwLock<HashMap<TypeId, TopicId>>>,
     /// The types that it has written into rows of an outbox.
-    announced: Arc<Mutex<HashSet<TypeId>>>,
+    announced: Arc<Mutex<HashMap<TypeId, Arc<OnceCell<()>>>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
     /// Whether handlers use it, which must not wait for other handlers.
@@ -280,34 +279,6 @@ impl Publisher {
         let topic = self.find_or_create(&name).await?;
         let stored = self.node.publish(topic, &event, id.duplicate_check()).await?;
         Ok(published(id, name.to_string(), stored))
-    }
-
-    /// The row that publishes an event when a transaction of yours inserts it and commits. This is for drivers such
-    /// as sqlx; for tokio-postgres, the feature `postgres` has `publish_within`.
-    ///
-    /// # Errors
-    /// The errors of [`publish`](Self::publish) for an event that cannot be encoded, or exceeds a limit.
-    pub fn outbox_row<E: Event>(&self, event: &E) -> Result<OutboxRow, PublishError> {
-        topic_name(E::TOPIC, E::TYPE)?;
-        let (encoded, time_ms) = (EncodedEvent::of(event)?, self.wall_ms());
-        let id = self.id_or_new(event.chosen_id(), time_ms);
-        let new = encoded.event::<E>(&id, time_ms);
-        new.check().map_err(tidings_core::error::PublishError::from)?;
-        self.announce(EventType::of::<E>());
-        let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
-        Ok(OutboxRow::new(E::TOPIC, &spans.traced_one(&new), false))
-    }
-
-    /// Registers the schema of a type that goes through an outbox. A transaction must not wait for the nodes, and the
-    /// relay needs no schema. So this is tried once, in the background.
-    pub(crate) fn announce(&self, event_type: EventType) {
-        let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Ok(runtime) = Handle::try_current()
-            && announced.insert(event_type.id)
-        {
-            let publisher = self.clone();
-            runtime.spawn(async move { publisher.topic_of(&event_type).await });
-        }
     }
 
     fn id_or_new(&self, chosen: Option<&str>, time_ms: u64) -> EventId {

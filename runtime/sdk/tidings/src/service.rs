@@ -571,8 +571,9 @@ where
             let worker_context =
                 WorkerContext::new(context, plan.hooks.first().cloned(), handles_timers);
             #[cfg(feature = "postgres")]
-            let worker_context =
-                worker_context.with_database(plan.database.map(|find| find(&service).clone()));
+            let worker_context = worker_context.with_database(
+                plan.database.map(|find| find(&service).for_service(S::GROUP, plan.workers)),
+            );
             Ok(Box::new(ServiceHandler { service, plan, worker_context }) as Box<dyn Handler>)
         })
     })

@@ -17,8 +17,9 @@ use crate::metadata::Metadata;
 use crate::publish::Publisher;
 
 /// It waits for another transaction that has inserted the same row, whereas a `select` would not see that row.
+/// It names the key, so that it fails while `pg_restore` has not created the key yet.
 const INSERT: &str = "insert into tidings.inbox (consumer_group, topic, source, id) values ($1, $2, $3, $4) \
-    on conflict do nothing returning true";
+    on conflict (consumer_group, topic, source, id) do nothing returning true";
 const SELECT_REPLY: &str = "select reply::text from tidings.inbox \
     where (consumer_group, topic, source, id) = ($1, $2, $3, $4)";
 const UPDATE_REPLY: &str = "update tidings.inbox set reply = $5::text::json \
@@ -54,7 +55,11 @@ impl InboxRow<'_> {
         let claim = async {
             let transaction = Transaction::begin(database, handler_timeout).await?;
             awaited = "the inbox, whose row an earlier attempt may still lock";
-            match self.insert_or_find(transaction.client(), is_reaction).await {
+            let found = match is_reaction {
+                true => self.insert_or_find_reaction(transaction.client()).await,
+                false => self.insert_or_find(transaction.client()).await,
+            };
+            match found {
                 Ok(None) => Ok(Claim::New(Box::new(transaction))),
                 Ok(Some(row)) => {
                     transaction.roll_back().await;
@@ -96,22 +101,24 @@ impl InboxRow<'_> {
         }
     }
 
-    /// Returns the row with the reply if the event is known.
-    async fn insert_or_find(
-        self,
-        client: &Client,
-        is_reaction: bool,
-    ) -> Result<Option<Row>, Error> {
-        // The last attempt may have committed at the moment of its timeout. Then there is nothing to react to.
-        if is_reaction && let Some(row) = self.query(client, SELECT_REPLY, None).await? {
+    /// Returns a row if the event or its reaction is known.
+    async fn insert_or_find_reaction(self, client: &Client) -> Result<Option<Row>, Error> {
+        // The last attempt may commit after its timeout. Then there is nothing to react to.
+        client.batch_execute("savepoint tidings_probe").await?;
+        if let Some(row) = self.insert_or_find(client).await? {
             return Ok(Some(row));
         }
+        client.batch_execute("rollback to tidings_probe; release tidings_probe").await?;
         // A reaction has its own row, so that a redrive of the dead letter runs the handler.
-        let group = format!("{}{}", self.group, if is_reaction { "/dead-letter" } else { "" });
-        let own = InboxRow { group: &group, event: self.event };
+        let group = format!("{}/dead-letter", self.group);
+        InboxRow { group: &group, event: self.event }.insert_or_find(client).await
+    }
+
+    /// Returns the row with the reply if the event is known.
+    async fn insert_or_find(self, client: &Client) -> Result<Option<Row>, Error> {
         // This repeats only if somebody deletes the row between the two statements.
-        while own.query(client, INSERT, None).await?.is_none() {
-            if let Some(row) = own.query(client, SELECT_REPLY, None).await? {
+        while self.query(client, INSERT, None).await?.is_none() {
+            if let Some(row) = self.query(client, SELECT_REPLY, None).await? {
                 return Ok(Some(row));
             }
         }
@@ -125,7 +132,7 @@ impl InboxRow<'_> {
     ) -> Handled {
         transaction.close_guard().await?;
         let (client, failure) = (transaction.client(), |error: Error| transaction.failure(&error));
-        let rows = emitted.take_rows(publisher)?;
+        let rows = emitted.take_rows(publisher).await?;
         if !rows.is_empty() && !has_relay(client).await.map_err(failure)? {
             return Err(transaction.unavailable(
                 "no relay would publish the emitted events; add [outbox.NAME] with this database to the settings of the nodes",

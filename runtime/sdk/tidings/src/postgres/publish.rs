@@ -14,6 +14,8 @@ impl Publisher {
     /// It inserts a row into the outbox, from which the relay of the nodes publishes it once, and in order per key.
     /// So it also works while the nodes are down. A handler uses [`Cx::emit`](crate::cx::Cx::emit) instead.
     ///
+    /// The relay drops a row that repeats both the [id](Event::with_id) and the content of a recent event.
+    ///
     /// # Errors
     /// - [`Error::Event`] if the event cannot be encoded, or exceeds a limit.
     /// - [`Error::Outbox`] if the insert fails. The transaction can then only roll back.
@@ -22,7 +24,7 @@ impl Publisher {
         transaction: &Transaction<'_>,
         event: &E,
     ) -> Result<String, Error> {
-        let row = self.outbox_row(event)?;
+        let row = self.outbox_row(event).await?;
         insert(transaction.client(), &row).await.map_err(Error::Outbox)?;
         Ok(row.id)
     }

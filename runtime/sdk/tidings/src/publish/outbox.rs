@@ -1,0 +1,73 @@
+//! Prepares events for an outbox: their rows, and the schemas against which the relay checks these rows.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tidings_node::error::{CallError, CommandError};
+use tidings_node::telemetry::spans::PublishSpans;
+use tidings_types::layout::command::Command;
+use tidings_types::name::TopicName;
+use tidings_types::retry::RetryClass;
+use tidings_types::schema::{RegisteredSchema, SchemaOwner};
+use tokio::time::{sleep, timeout};
+
+use super::{EncodedEvent, PublishError, Publisher, topic_name};
+use crate::event::{Event, EventType};
+use crate::outbox::OutboxRow;
+
+/// How long the first rows of a type wait for its schema. A transaction must also commit while the nodes are down.
+const SCHEMA_WAIT_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Publisher {
+    /// The row that publishes an event when a transaction of yours inserts it and commits. This is for drivers such
+    /// as sqlx; for tokio-postgres, the feature `postgres` has `publish_within`.
+    ///
+    /// The first call for a type waits up to a second while its schema is registered.
+    ///
+    /// # Errors
+    /// The errors of [`publish`](Self::publish) for an event that cannot be encoded, or exceeds a limit.
+    pub async fn outbox_row<E: Event>(&self, event: &E) -> Result<OutboxRow, PublishError> {
+        self.announce(EventType::of::<E>()).await?;
+        let (encoded, time_ms) = (EncodedEvent::of(event)?, self.wall_ms());
+        let id = self.id_or_new(event.chosen_id(), time_ms);
+        let new = encoded.event::<E>(&id, time_ms);
+        new.check().map_err(tidings_core::error::PublishError::from)?;
+        let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
+        Ok(OutboxRow::new(E::TOPIC, &spans.traced_one(&new), false))
+    }
+
+    /// Registers the schema of a type before its first row, which the schema of an earlier version might refuse.
+    pub(crate) async fn announce(&self, event_type: EventType) -> Result<(), PublishError> {
+        let topic = topic_name(event_type.topic, event_type.name)?;
+        let once = {
+            let mut announced = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(announced.entry(event_type.id).or_default())
+        };
+        let wait = || async {
+            let registering = self.handle.core().spawn(self.clone().register(topic, event_type));
+            // After this time, it goes on in the background.
+            let _ = timeout(SCHEMA_WAIT_MAX, registering).await;
+        };
+        once.get_or_init(wait).await;
+        Ok(())
+    }
+
+    async fn register(self, topic: TopicName, event_type: EventType) {
+        while let Err(error) = self.topic_of(&event_type).await {
+            let has_stopped = matches!(
+                error,
+                PublishError::Topic { source: CommandError::Call(CallError::Stopped), .. }
+            );
+            if has_stopped || error.retry() == RetryClass::Never {
+                return;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        // `topic_of` has started a registration that retries and reports errors. This equal one tells when it is done.
+        let Some(json) = (event_type.schema)() else { return };
+        let owner = SchemaOwner::Publisher(self.source.to_string());
+        let schema = RegisteredSchema::new(event_type.name.to_owned(), owner, json.into());
+        let _ = self.handle.run(Command::RegisterSchema { topic, schema }).await;
+    }
+}
