@@ -73,7 +73,11 @@ mod slow {
         let events = include_str!("../../services/welcome/verify.toml");
         folder.write("verify.toml", format!("load = 'exit 3'\n{events}"));
         let flags = format!("-o json --project {FILE} --for 3s --kill-dependency-every 2s");
-        let report = verify_in(&folder, &flags).exits_with(1).json();
+        assert_contains(
+            &verify_in(&folder, &flags).error(),
+            "really use the server of [outbox.stock]",
+        );
+        let report = verify_in(&folder, &flags).arg("--allow-external").exits_with(1).json();
         assert_eq!(report["faults"]["crash of database"], 1);
         for part in ["the load `exit 3` ended with", "the outbox stock was not drained"] {
             assert_contains(&report["program_failures"].to_string(), part);

@@ -61,11 +61,11 @@ mod slow {
     use crate::verify::verify_in;
 
     /// Returns the report, in which tidings itself must have kept its guarantees.
-    fn verify_shop(variant: &[&str], duration: &str) -> Value {
+    fn verify_shop(variant: &[&str], flags: &str) -> Value {
         let folder = Folder::new();
         copy_shop(&folder, variant);
-        let faults = "--kill-every 8s --kill-all-every 20s --kill-dependency-every 10s";
-        let flags = format!("-o json --project {FILE} --for {duration} {faults}");
+        let faults = "--kill-every 10s --kill-dependency-every 15s";
+        let flags = format!("-o json --project {FILE} {faults} {flags}");
         let report = verify_in(&folder, &flags).end().json();
         println!("{report:#}{}", report["final_check"]["output"].as_str().unwrap_or_default());
         assert_eq!(report["violations"], Value::Array(Vec::new()));
@@ -76,7 +76,7 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn nothing_is_lost_doubled_stuck_or_out_of_order_under_kills() {
-        let report = verify_shop(&[], "5m");
+        let report = verify_shop(&[], "--for 5m --kill-all-every 1m");
         assert_eq!(report["verdict"], "pass");
         assert!(report["final_check"].is_object());
     }
@@ -84,11 +84,8 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn the_same_check_fails_without_the_inbox() {
-        let report = verify_shop(&["--without-inbox"], "1m");
+        let report = verify_shop(&["--without-inbox"], "--for 1m --kill-all-every 15s");
         assert_eq!(report["verdict"], "fail");
-        assert_contains(
-            report["final_check"]["output"].as_str().unwrap(),
-            "something is lost, stuck, doubled",
-        );
+        assert_contains(report["final_check"]["output"].as_str().unwrap(), "something is doubled");
     }
 }

@@ -30,4 +30,10 @@ SQL
     mv "$PGDATA.new" "$PGDATA"
 fi
 
+# In a container without an init process, a killed server stays a zombie, which PostgreSQL takes for a running server.
+lock=$PGDATA/postmaster.pid
+if [ -f "$lock" ] && grep -qs '^State:.*zombie' "/proc/$(head -n 1 "$lock")/status"; then
+    rm "$lock"
+fi
+
 exec "$bin/postgres" -p "$2" -c listen_addresses=127.0.0.1 -c unix_socket_directories=

@@ -9,7 +9,8 @@ create temporary table sagas (saga jsonb);
 
 create temporary table events as
 select line ->> 'id' as id, line ->> 'type' as type, line ->> 'key' as key, line -> 'data' as data,
-    (line ->> 'offset')::bigint as position
+    (line ->> 'offset')::bigint as position,
+    (select header ->> 1 from jsonb_array_elements(line -> 'headers') as header where header ->> 0 = 'causationid') as cause
 from lines;
 
 create temporary view orders as
@@ -29,7 +30,7 @@ union all select 'parcel events', key from orders
 union all select 'refunds', concat_ws(' ', key, data ->> 'cents') from orders join parcels using (key) where type = 'parcel.failed.v1'
 union all select 'price events', concat_ws(' ', sku, version, cents) from catalog.price_history
 union all select 'prices at the partner', concat_ws(' ', sku, version, cents) from catalog.price_history
-union all select 'nightly reports', '' from events where type like 'tidings.tick.%'
+union all select 'nightly reports', id from events where type like 'tidings.tick.%'
 union all select 'webhooks', id from events where type similar to '(parcel|price|stock).%';
 
 create temporary view found (subject, thing) as
@@ -42,7 +43,7 @@ union all select 'price events', concat_ws(' ', key, data ->> 'version', data ->
     from events where type = 'price.changed.v1'
 union all select 'prices at the partner', concat_ws(' ', data ->> 'sku', data ->> 'version', data ->> 'cents')
     from received where type = 'price.changed.v1'
-union all select 'nightly reports', '' from events where type = 'stock.reported.v1'
+union all select 'nightly reports', cause from events where type = 'stock.reported.v1'
 union all select 'webhooks', id from received;
 
 create temporary view counts (subject, thing, expected, found) as
@@ -74,8 +75,12 @@ select * from report order by subject;
 \set VERBOSITY terse
 do $$
 begin
-    if exists (select from report where lost_or_stuck > 0 or doubled > 0 or out_of_order > 0) then
-        raise 'something is lost, stuck, doubled or out of order';
+    if exists (select from report where doubled > 0) then
+        raise 'something is doubled';
+    elsif exists (select from report where lost_or_stuck > 0) then
+        raise 'something is lost or stuck';
+    elsif exists (select from report where out_of_order > 0) then
+        raise 'something is out of order';
     elsif (select count(*) from report where expected > 0) < 10 then
         raise 'too little has happened: each of the 10 subjects needs something to count';
     end if;

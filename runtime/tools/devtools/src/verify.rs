@@ -123,6 +123,9 @@ pub struct Args {
     /// Project file whose programs run as instances; the nodes then run no services
     #[arg(long, value_name = "FILE", conflicts_with_all = ["handler_time", "workers", "keys", "size"])]
     project: Option<PathBuf>,
+    /// Let the outboxes and webhooks of the project use servers that are not among its dependencies
+    #[arg(long, requires = "project")]
+    allow_external: bool,
     /// Run the test services in this many instances, and not in the nodes
     #[arg(long, value_name = "N", conflicts_with = "program", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: Option<u16>,
@@ -480,8 +483,11 @@ fn plan(
         Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
         None => temporary::cluster(dir.scratch(), n_first, n_later)?,
     };
-    let project = project.map(|project| system::with_own_ports(project, &nodes)).transpose()?;
-    let project = project.as_ref();
+    let moved = project.map(|project| system::with_own_ports(project, &nodes)).transpose()?;
+    if let Some((original, moved)) = project.zip(moved.as_ref()).filter(|_| !args.allow_external) {
+        project::refuse_external(original, moved)?;
+    }
+    let project = moved.as_ref();
     let (program, deployments) = programs(args, project, &workload)?;
     let is_alone = nodes.len() == 1 && deployments.is_empty();
     let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), &program, &dir, &log)?;
@@ -660,10 +666,11 @@ fn command(args: &Args, seed: u64) -> String {
     let flags: String =
         asked.map(|(name, value, _)| format!(" --{name} {}", shell_quote(&value))).collect();
     let restore = if args.restore { " --restore" } else { "" };
+    let external = if args.allow_external { " --allow-external" } else { "" };
     let dashes = if args.program.is_empty() { "" } else { " --" };
     let program: String =
         args.program.iter().map(|word| format!(" {}", shell_quote(word))).collect();
-    format!("tidings verify --seed {seed}{flags}{restore}{dashes}{program}")
+    format!("tidings verify --seed {seed}{flags}{restore}{external}{dashes}{program}")
 }
 
 fn parse_event_size(text: &str) -> Result<u64, String> {

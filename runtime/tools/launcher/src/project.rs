@@ -288,8 +288,7 @@ impl Project {
             .into_iter()
             .map(|(name, table)| program("dependencies", name, table.into()));
         let hook = |key, line| Hook { key, line, work_dir: dir.to_owned(), env: env.clone() };
-        let (node_settings, node_variables) =
-            load_tables(&filled, &file, &NODE_TABLES).map_err(|error| error.to_string())?;
+        let (node_settings, node_variables) = settings_of_nodes(&filled, &file)?;
         let project = Self {
             services: services.collect::<Result<_, _>>()?,
             dependencies: dependencies.collect::<Result<_, _>>()?,
@@ -510,6 +509,23 @@ impl Probe {
             Ok(())
         }
     }
+}
+
+fn settings_of_nodes(
+    text: &str,
+    file: &Path,
+) -> Result<(Config, BTreeMap<String, String>), String> {
+    let (settings, variables) =
+        load_tables(text, file, &NODE_TABLES).map_err(|error| error.to_string())?;
+    // A variable spells both `-` and `_` as `_`, and a node reads that as `-`.
+    let headers = settings.webhooks.values().flat_map(|webhook| webhook.headers.keys());
+    let mut names = settings.outboxes.keys().chain(settings.webhooks.keys()).chain(headers);
+    if let Some(name) = names.find(|name| name.contains(['_', '.'])) {
+        return Err(format!(
+            "the name {name} has a `_` or a dot, so its table must be in the settings of the nodes"
+        ));
+    }
+    Ok((settings, variables))
 }
 
 fn fill(text: &str, port: Option<u16>) -> String {

@@ -86,8 +86,9 @@ impl ProcessReport {
 
     /// Asks the instance, if it runs.
     pub async fn of_instance(cluster: &Cluster, instance: &Instance) -> Result<Self, LaunchError> {
-        let StartRecord { port, checks, .. } = instance.record()?;
-        let url = port.map_or("-".to_owned(), |port| format!("http://127.0.0.1:{port}"));
+        let StartRecord { port, checks, is_dependency, .. } = instance.record()?;
+        let scheme = if is_dependency { "tcp" } else { "http" };
+        let url = port.map_or("-".to_owned(), |port| format!("{scheme}://127.0.0.1:{port}"));
         let report = Self::unasked(&instance.daemon(), url);
         if report.state != ProcessState::NotReady {
             return Ok(report);

@@ -59,6 +59,7 @@ impl UserCommand {
     fn quoted_output(&self) -> String {
         let output = fs::read(&self.log).unwrap_or_default();
         let output = String::from_utf8_lossy(&output);
+        let output = output.trim_end();
         let n_skipped = output.lines().count().saturating_sub(QUOTED_LINES);
         output.lines().skip(n_skipped).map(|line| format!("\n          | {line}")).collect()
     }

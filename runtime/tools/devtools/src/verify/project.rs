@@ -44,6 +44,25 @@ pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
     Ok(NewVersion { service: service.to_owned(), program: program.into() })
 }
 
+/// Refuses an outbox or a webhook whose URL has not moved with the ports of the dependencies. The run would take the
+/// rows of a real database, or send signed events to a real receiver.
+pub(super) fn refuse_external(original: &Project, moved: &Project) -> Result<(), CliError> {
+    let (before, after) = (&original.node_settings, &moved.node_settings);
+    let outboxes = before.outboxes.iter().zip(after.outboxes.values());
+    let outboxes = outboxes.map(|((name, old), new)| ("outbox", name, old.url == new.url));
+    let webhooks = before.webhooks.iter().zip(after.webhooks.values());
+    let webhooks = webhooks.map(|((name, old), new)| ("webhook", name, old.url == new.url));
+    match outboxes.chain(webhooks).find(|(.., is_external)| *is_external) {
+        None => Ok(()),
+        Some((kind, name, _)) => Err(CliError::Usage {
+            what: format!(
+                "the run would really use the server of [{kind}.{name}], which it does not start itself"
+            ),
+            help: "make it a dependency and write {NAME.port} in `url`; or, if it is only for tests, add --allow-external",
+        }),
+    }
+}
+
 /// The programs of a project that a run does not start, each with the reason.
 pub(super) fn left_out(project: &Project) -> BTreeMap<String, String> {
     let named = |it: &ProjectService| Some((it.name.to_string(), why_left_out(it)?.to_owned()));
