@@ -26,11 +26,13 @@ N_WRITERS = 8
 COMMITS_PER_SECOND = 100
 # One transaction with an event of about 250 bytes, for one of 1,000 keys.
 INSERT = """insert into tidings.outbox (topic, type, key, data)
-values ('{topic}', 'price.v1', floor(random() * 1000), json_build_object(
-    'inserted_at', extract(epoch from clock_timestamp()), 'note', repeat('x', 200)))"""
+select '{topic}', 'price.v1', item, json_build_object('item', item::text,
+    'inserted_at', extract(epoch from clock_timestamp()), 'note', repeat('x', 200))
+from floor(random() * 1000) item"""
 
 
-class Price(tidings.Event, topic="prices", type="price.v1"):
+class Price(tidings.Event, topic="prices", type="price.v1", key="item"):
+    item: str
     inserted_at: float
 
 

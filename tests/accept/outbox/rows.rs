@@ -79,7 +79,7 @@ fn different_rows_with_the_same_id_are_all_published() {
 
 /// A column, its wrong value, and a part of the reason.
 const MISTAKES: [(&str, &str, &str); 17] = [
-    ("topic", "'No Topic'", "No Topic"),
+    ("topic", "'No Topic'", "name has the character 'N'"),
     ("topic", "''", "name"),
     ("topic", "'payroll'", "not among the topics"),
     ("topic", "repeat('t', 100000)", "name"),
