@@ -192,6 +192,10 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
                     await execute(db, job.action.removeprefix("sql"))
                 await note(cx, "outside")
                 await execute(db, "commit")
+            case "close":
+                if "session" in cx.group:
+                    db.add(Purchase(service=cx.group, note="unflushed"))
+                await finish(db.close())
             case "deferred":
                 await execute(db, "insert into uniques values (1), (1)")
             case "conflict" if conflicts[cx.group] < 2:
@@ -208,6 +212,7 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
         "rollback": "has ended",
         "sql commit": "has ended",
         "sql rollback": "has ended",
+        "close": "a handler must not",
         "deferred": "uniques_n_key",
         "refused": "visible ASCII",
     }

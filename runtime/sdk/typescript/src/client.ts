@@ -103,7 +103,7 @@ export class Client {
 
   /**
    * Writes an event into the outbox, and returns its id. The event is published if the transaction commits. This
-   * also works while no node answers.
+   * also works while no node answers. The relay leaves out an event that repeats the id and the content of a recent one.
    *
    * @throws {TransactionError} if `within` is in no transaction, or its database has no outbox.
    */

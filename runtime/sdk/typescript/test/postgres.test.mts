@@ -213,6 +213,19 @@ test("after a timeout or a lost lease, a handler holds no lock and cannot write"
   assert.deepEqual(await effects(), ["call 3"]);
 });
 
+test("a slow statement is the fault of its handler, and a wait for the pool is not", async (t) => {
+  const slow = ledger({ timeout: 200 }).on(Job, (_, cx) => {
+    cx.db.query("select pg_sleep(60)").catch(() => {});
+  });
+  const node = await start(t, [slow]);
+  const only = await slow.plan.database!.pool.connect();
+  await node.publish(Job, "");
+  await until(async () => (await operate(node, "/v1/groups/ledger")).unavailable, 200);
+  only.release();
+  await node.advance("1m");
+  assert.match((await node.deadLetters())[0]!.message, /timeout of 200 ms/);
+});
+
 test("outages make no dead letters, name their causes, and end no process", async (t) => {
   const handle = async (text: string, cx: Cx) => {
     if (text === "first" && cx.attempt === 1) await server.crash();

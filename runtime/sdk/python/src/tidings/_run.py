@@ -11,7 +11,7 @@ from typing import Protocol
 
 from . import _tracing
 from ._call import Caller, failed, released, timed_out
-from ._postgres.inbox import Inbox
+from ._postgres.inbox import Inbox, InboxCall
 from ._process import Process
 from ._stragglers import CLEAN_UP
 from ._wire import ABSENT, TIMER_TYPE, Delivery, Outcome, StoredState
@@ -57,6 +57,7 @@ class Run:
         self._running: list[Delivery] = []
         self._call_began = 0.0
         self._timeout = 0.0
+        self._deadline = 0.0
         self._has_timed_out = False
         self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
 
@@ -67,7 +68,7 @@ class Run:
 
     def time_out_if_stuck(self) -> None:
         """Fails a call that its timeout could not cancel. No event may be unstarted."""
-        if self._running and monotonic() > self._deadline() + CLEAN_UP:
+        if self._running and monotonic() > self._deadline + CLEAN_UP:
             self._time_out("; the event loop is blocked, or the handler ignores its cancellation")
 
     def cancel(self) -> None:
@@ -94,13 +95,15 @@ class Run:
                         outcomes = [_without_handler(first, scope)]
                     elif inbox := lease.inbox:
                         handle = partial(caller.call, handler)
-                        outcomes = await inbox.call(handle, deliveries, scope, handler.timeout)
+                        outcomes = await InboxCall(
+                            inbox, handle, deliveries, scope, handler.timeout, self._follow_inbox
+                        ).run()
                     else:
                         outcomes = await caller.call(handler, deliveries, scope)
                     if self._has_timed_out:
                         return
                 if first.given_up and outcomes[0].outcome == "unavailable":
-                    await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline() - monotonic()) / 4))
+                    await asyncio.sleep(min(_REACTION_PAUSE, (self._deadline - monotonic()) / 4))
                 self._finish(outcomes)
                 call = self._start_next(last_start)
         finally:
@@ -123,8 +126,9 @@ class Run:
             if handler and handler.is_batch and self._fits_batch(deliveries[0], handler):
                 while unstarted and self._fits_batch(unstarted[0], handler):
                     deliveries.append(unstarted.popleft())
-            self._running, self._call_began = deliveries, now
             self._timeout = handler.timeout if handler else 0
+            self._call_began, self._deadline = now, now + self._timeout
+            self._running = deliveries
             if self._journal:
                 for delivery in deliveries:
                     self._journal.start(self._lease.scope.group, self._number, delivery)
@@ -168,17 +172,22 @@ class Run:
         else:
             following.state = delivery.state
 
-    def _deadline(self) -> float:
-        inbox = self._lease.inbox
-        return self._call_began + (inbox.time_limit(self._timeout) if inbox else self._timeout)
+    def _follow_inbox(self, deadline: float) -> None:
+        """The inbox keeps its own time, so the run steps in only if the event loop is blocked."""
+        self._deadline = deadline + 3 * CLEAN_UP
 
     def _on_slow(self) -> None:
         self.release_unstarted()
         self._lease.report_soon()
-        time_left = self._deadline() - monotonic()
+        self._set_timeout()
+
+    def _set_timeout(self) -> None:
+        time_left = self._deadline - monotonic()
         self._timer = asyncio.get_running_loop().call_later(time_left, self._on_timeout)
 
     def _on_timeout(self) -> None:
+        if monotonic() < self._deadline:
+            return self._set_timeout()
         self._has_timed_out = True
         self._interrupt()
 

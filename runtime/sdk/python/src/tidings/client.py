@@ -131,7 +131,8 @@ class AsyncClient:
         `within` takes a session or a connection of SQLAlchemy or psycopg. The event then goes into
         the outbox, also while no node answers, and is published if that transaction commits. The
         result is its id. Raises `TransactionError` if there is no transaction or no outbox, and
-        `ValueError` if the event exceeds a limit.
+        `ValueError` if the event exceeds a limit. The relay leaves out an event that repeats the id
+        and the content of a recent event.
         """
         if within is not ...:
             publication = Publication(event, id, headers)

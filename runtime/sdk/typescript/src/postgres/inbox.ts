@@ -29,10 +29,10 @@ class Lost extends Unavailable {}
 
 export class InboxCall implements Work {
   readonly startedAt = monotonicMs();
-  deadline: number;
+  deadline = this.startedAt;
   readonly #outcomes: Outcomes = new Map();
   #transaction: Transaction | undefined;
-  /** Set while the handler runs. */
+  /** Set from the start of the handler until its last statement has ended. */
   #call: Call | undefined;
   #hasStarted = false;
   #isAbandoned = false;
@@ -44,7 +44,6 @@ export class InboxCall implements Work {
     private readonly database: Postgres,
     private readonly lease: { holdUntil(deadline: number): void },
   ) {
-    this.deadline = this.startedAt + Math.max(handler.timeoutMs / 2, PATIENCE_MS_MIN);
     const seen = new Set<string>();
     for (const event of events) {
       // A second copy in a batch comes again after the first.
@@ -57,6 +56,7 @@ export class InboxCall implements Work {
   async start(): Promise<Outcome[]> {
     let [nConflicts, nStale] = [0, 0];
     while (!this.#isAbandoned && this.#openEvents().length > 0) {
+      this.#beginTurn(undefined);
       try {
         this.#record(await this.#useConnection());
       } catch (error) {
@@ -83,6 +83,15 @@ export class InboxCall implements Work {
     if (this.#call) this.#record(zip(this.#call.events, this.#call.timeOut()));
     else this.#fail(new Unavailable(silence));
     return this.#result();
+  }
+
+  /** The handler and the database take turns, and neither uses up the time of the other. */
+  #beginTurn(call: Call | undefined): void {
+    const patienceMs = Math.max(this.handler.timeoutMs / 2, PATIENCE_MS_MIN);
+    this.#call = call;
+    this.#hasStarted ||= call !== undefined;
+    this.deadline = call?.deadline ?? monotonicMs() + patienceMs;
+    this.lease.holdUntil(this.deadline);
   }
 
   #abandon(): void {
@@ -146,6 +155,7 @@ export class InboxCall implements Work {
     const failures = [...outcomes].filter(([, { outcome }]) => outcome !== "ack");
     if (failures.length > 0 || this.#isAbandoned) return new Map(failures);
     await transaction.endHandler();
+    this.#beginTurn(undefined);
     await transaction.emit(emitted);
     await transaction.reply(replies);
     if (emitted.length > 0) await this.host.registry.waitBriefly();
@@ -166,29 +176,23 @@ export class InboxCall implements Work {
         this.#outcomes.set(event, ack);
       } else if (event.given_up) {
         // The last attempt may have committed after all, and then there is nothing to undo.
-        const handled = await transaction.read({ ...key, consumer_group: this.host.group });
-        if (handled) this.#outcomes.set(event, ack);
+        const own = { ...key, consumer_group: this.host.group };
+        if (await transaction.isHandled(own)) this.#outcomes.set(event, ack);
       }
     }
   }
 
   async #callHandler(events: LeasedEvent[], { loan }: Transaction): Promise<Outcomes> {
-    if (!this.#hasStarted) {
-      // The wait for a connection is not the fault of the handler.
-      this.#hasStarted = true;
-      this.deadline = monotonicMs() + this.handler.timeoutMs;
-      this.lease.holdUntil(this.deadline);
-    }
     let interruption: unknown;
     const takesError = (error: unknown) => {
       if (sqlstate.has(error, sqlstate.CONFLICT, sqlstate.OUTAGE)) interruption = error;
       return interruption !== undefined;
     };
-    this.#call = new Call(this.host, this.handler, events, { db: loan.db, takesError });
-    const outcomes = await this.#call.start(undefined);
+    const call = new Call(this.host, this.handler, events, { db: loan.db, takesError });
+    this.#beginTurn(call);
+    const outcomes = await call.start(undefined);
     // A handler that blocks the event loop returns before its timeout is noticed.
     if (!this.#isAbandoned && monotonicMs() >= this.deadline) this.timeOut();
-    this.#call = undefined;
     if (interruption) throw interruption;
     return this.#isAbandoned ? new Map() : zip(events, outcomes);
   }

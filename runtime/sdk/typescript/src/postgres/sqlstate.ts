@@ -6,10 +6,10 @@ import { causes, describe } from "../errors.js";
 export const ABORTED = /^25P02/;
 /** A serialization failure, and a deadlock. */
 export const CONFLICT = /^(40001|40P01)/;
-/** The classes of connections, exhausted resources and shutdowns. A wrong number of parameters is 08P01. */
-export const OUTAGE = /^(080|53|57P)/;
-/** A missing table, schema or privilege. */
-export const NOT_SET_UP = /^(42P01|3F000|42501)/;
+/** A broken connection, a full disk, too many connections, and a shutdown. */
+export const OUTAGE = /^(080|53100|53300|57P)/;
+/** A missing table, primary key, schema or privilege. */
+export const NOT_SET_UP = /^(42P01|42P10|3F000|42501)/;
 /** The classes of invalid values and exceeded limits. */
 export const BAD_VALUE = /^(22|54)/;
 

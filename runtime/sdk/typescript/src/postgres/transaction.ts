@@ -28,7 +28,7 @@ const GIVEN = "json_populate_recordset(null::tidings.inbox, $1::text::json) as g
 /** The order keeps two batches from waiting for each other. */
 const CLAIM = `
   insert into tidings.inbox (${KEY}) select ${KEY} from ${GIVEN} order by ${KEY}
-  on conflict do nothing returning ${KEY}`;
+  on conflict (${KEY}) do nothing returning ${KEY}`;
 const READ = `select ${KEY}, inbox.reply::text from tidings.inbox join ${GIVEN} using (${KEY})`;
 const REPLY = `
   update tidings.inbox set reply = (given.reply #>> '{}')::json from ${GIVEN}
@@ -60,6 +60,14 @@ export class Transaction {
   /** Returns the identities of the new keys. It waits for other transactions that have claimed them. */
   async claim(keys: InboxKey[]): Promise<Set<string>> {
     return new Set((await this.#query<InboxKey>(CLAIM, keys)).map(identity));
+  }
+
+  /** Unlike a read, a claim waits for a commit that is under way. */
+  async isHandled(key: InboxKey): Promise<boolean> {
+    await this.#query("savepoint probe");
+    const claimed = await this.claim([key]);
+    await this.#query("rollback to probe");
+    return claimed.size === 0;
   }
 
   async read(key: InboxKey): Promise<InboxRow | undefined> {

@@ -10,7 +10,7 @@ Call: TypeAlias = Callable[..., Awaitable[Any]]
 Rows: TypeAlias = Sequence[Sequence[Any]]
 
 ENDED = (
-    "the transaction in cx.db has ended; a handler must neither commit it nor roll it back, "
+    "the transaction in cx.db has ended; a handler must not commit, roll back or close it, "
     "and can undo a part of its work with a savepoint"
 )
 

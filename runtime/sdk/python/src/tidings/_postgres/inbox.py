@@ -27,30 +27,21 @@ _CONFLICTS_MAX = 5
 # After a restart of the server, each idle connection of the pool fails once.
 _STALE_CONNECTIONS_MAX = 32
 _REPLY_BYTES_MAX = 64 * 1024
+# The least seconds that the pool and the server get before the handler starts.
 _PATIENCE_MIN = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Inbox:
-    """The inbox of one service."""
+    """The things that all calls of one service share."""
 
     database: Postgres
     emitter: Emitter
     schemas: Schemas
     stragglers: Stragglers
 
-    def time_limit(self, timeout: float) -> float:
-        """`call` applies the timeout itself, and takes longer than this only in a blocked loop."""
-        return _patience(timeout) + timeout + 3 * CLEAN_UP
 
-    async def call(
-        self, handle: Handle, deliveries: list[Delivery], scope: Scope, timeout: float
-    ) -> list[Outcome]:
-        """Returns the outcomes in the order of the events."""
-        return await _Call(self, handle, deliveries, scope, timeout).run()
-
-
-class _Call:
+class InboxCall:
     """A task makes the transactions, and `run` keeps the time.
 
     Only the handler is ever cancelled. All other waits end because the connection is cut, so the
@@ -58,7 +49,13 @@ class _Call:
     """
 
     def __init__(
-        self, inbox: Inbox, handle: Handle, deliveries: list[Delivery], scope: Scope, timeout: float
+        self,
+        inbox: Inbox,
+        handle: Handle,
+        deliveries: list[Delivery],
+        scope: Scope,
+        timeout: float,
+        on_deadline: Callable[[float], None],
     ) -> None:
         self._inbox = inbox
         self._handle = handle
@@ -74,30 +71,37 @@ class _Call:
             ):
                 break
         self._outcomes: dict[InboxKey, Outcome] = {}
-        self._deadline = monotonic() + _patience(timeout)
-        self._has_started = False
+        self._on_deadline = on_deadline
+        self._begin_turn(of_handler=False)
         # The task, while it is in the handler.
         self._handler: asyncio.Task[object] | None = None
-        self._is_overdue = False
+        self._has_called_handler = False
         self._is_abandoned = False
         self._has_own_timeout = False
         self._connection: Connection | None = None
 
     async def run(self) -> list[Outcome]:
+        """Returns the outcomes in the order of the events."""
         task = asyncio.create_task(self._work())
         try:
             while not task.done() and (time_left := self._deadline - monotonic()) > 0:
-                await asyncio.wait([task], timeout=min(time_left, self._timeout))
+                await asyncio.wait([task], timeout=min(time_left, self._timeout / 2))
         except asyncio.CancelledError:
             await self._abandon(task)
             raise
-        if self._handler or self._is_overdue:
+        if self._is_handlers_turn and monotonic() >= self._deadline:
             self._fail(lambda event: timed_out(event, self._scope, self._timeout))
         elif error := task.result() if task.done() else Unavailable(self._describe_silence()):
             self._fail(lambda event: outcome_of(error, event, self._scope))
         outcomes = [self._outcomes.get(key) or released(it) for key, it in self._events.items()]
         await self._abandon(task)
         return outcomes + [released(event) for event in self._deliveries[len(outcomes) :]]
+
+    def _begin_turn(self, *, of_handler: bool) -> None:
+        """The handler and the database take turns, and neither uses up the time of the other."""
+        limit = self._timeout if of_handler else max(self._timeout / 2, _PATIENCE_MIN)
+        self._is_handlers_turn, self._deadline = of_handler, monotonic() + limit
+        self._on_deadline(self._deadline)
 
     def _describe_silence(self) -> str:
         if self._connection:
@@ -133,11 +137,12 @@ class _Call:
         """Returns the error of the events that have no outcome."""
         n_conflicts = n_stale = 0
         while (events := self._open_events()) and not self._is_abandoned:
+            self._begin_turn(of_handler=False)
             try:
                 self._outcomes |= await self._use_connection(events)
             except _Lost as error:
                 n_stale += 1
-                if self._has_started or n_stale == _STALE_CONNECTIONS_MAX:
+                if self._has_called_handler or n_stale == _STALE_CONNECTIONS_MAX:
                     return error
             except Exception as error:
                 if sqlstate.has(error, sqlstate.OUTAGE):
@@ -192,6 +197,7 @@ class _Call:
         if failures := {key: it for key, it in outcomes.items() if it.outcome != "ack"}:
             return repeats | failures
         await transaction.end_handler()
+        self._begin_turn(of_handler=False)
         await transaction.emit(rows)
         await transaction.reply(
             {key: bytes(it.reply).decode() for key, it in outcomes.items() if it.reply}
@@ -208,7 +214,7 @@ class _Call:
         for key, event in events.items():
             # The last attempt may have committed after all, and then there is nothing to undo.
             handled = key._replace(consumer_group=self._scope.group)
-            if event.given_up and await transaction.read([handled]):
+            if event.given_up and await transaction.is_handled(handled):
                 known.add(key)
         acks = {key: Outcome(events[key].topic, events[key].offset, "ack") for key in known}
         if requests := [key for key in known if events[key].wants_reply]:
@@ -217,15 +223,14 @@ class _Call:
         return acks
 
     async def _call_handler(self, events: list[Delivery], scope: Scope) -> list[Outcome]:
-        if not self._has_started:
-            # The wait for a connection is not the fault of the handler.
-            self._has_started, self._deadline = True, monotonic() + self._timeout
-        self._handler = asyncio.current_task()
+        self._begin_turn(of_handler=True)
+        self._handler, self._has_called_handler = asyncio.current_task(), True
         try:
             outcomes = await self._handle(events, scope)
         finally:
-            self._handler, self._is_overdue = None, monotonic() >= self._deadline
-        if self._is_overdue or self._is_abandoned:
+            self._handler = None
+        # The handler may have ignored its cancellation, or have blocked the event loop.
+        if self._is_abandoned or monotonic() >= self._deadline:
             raise TimeoutError
         return outcomes
 
@@ -244,8 +249,3 @@ class _Call:
 
 class _Lost(Unavailable):
     """The connection has broken."""
-
-
-def _patience(timeout: float) -> float:
-    """The seconds that the pool and the server get before the handler starts."""
-    return max(timeout / 2, _PATIENCE_MIN)

@@ -7,10 +7,10 @@ NO_TRANSACTION = ("25P01",)
 ABORTED = ("25P02",)
 # A serialization failure, and a deadlock.
 CONFLICT = ("40001", "40P01")
-# The classes of connections, exhausted resources and shutdowns. A malformed query is 08P01.
-OUTAGE = ("080", "53", "57P")
-# A missing table, schema or privilege.
-NOT_SET_UP = ("42P01", "3F000", "42501")
+# A broken connection, a full disk, too many connections, and a shutdown.
+OUTAGE = ("080", "53100", "53300", "57P")
+# A missing table, primary key, schema or privilege.
+NOT_SET_UP = ("42P01", "42P10", "3F000", "42501")
 # The classes of invalid values and exceeded limits.
 BAD_VALUE = ("22", "54")
 

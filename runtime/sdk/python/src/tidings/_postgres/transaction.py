@@ -28,7 +28,7 @@ _GIVEN = "json_populate_recordset(null::tidings.inbox, cast($1 as text)::json) a
 # The order keeps two batches from waiting for each other.
 _CLAIM = f"""
 insert into tidings.inbox ({_KEY}) select {_KEY} from {_GIVEN} order by {_KEY}
-on conflict do nothing returning {_KEY}"""
+on conflict ({_KEY}) do nothing returning {_KEY}"""
 _READ = f"select {_KEY}, inbox.reply::text from tidings.inbox join {_GIVEN} using ({_KEY})"
 _REPLY = f"""
 update tidings.inbox set reply = (given.reply #>> '{{}}')::json from {_GIVEN}
@@ -55,6 +55,13 @@ class Transaction:
         """Returns the new keys. It waits for other transactions that have claimed them."""
         rows = await self._query(_CLAIM, outbox.to_json([key._asdict() for key in keys]))
         return {InboxKey(*row) for row in rows}
+
+    async def is_handled(self, key: InboxKey) -> bool:
+        """Unlike a read, a claim waits for a commit that is under way."""
+        await self._query("savepoint probe")
+        claimed = await self.claim([key])
+        await self._query("rollback to probe")
+        return not claimed
 
     async def read(self, keys: Iterable[InboxKey]) -> dict[InboxKey, str | None]:
         """The keys that the inbox has, with the JSON of their replies."""

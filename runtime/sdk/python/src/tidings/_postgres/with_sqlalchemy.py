@@ -2,10 +2,11 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from sqlalchemy import event, text
-from sqlalchemy.orm import SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 
 from ..errors import TransactionError
 from .connection import ENDED, Call, Connection, Rows, Socket
@@ -84,6 +85,7 @@ class _Connection:
         session = self._sessionmaker(bind=self._connection, join_transaction_mode="rollback_only")
         core_session = getattr(session, "sync_session", session)
         event.listen(core_session, "after_soft_rollback", self._note_rollback)
+        core_session.close = partial(self._close_session, core_session)
         self._session = session
         return session
 
@@ -131,6 +133,12 @@ class _Connection:
     def _check_open(self, *_: object) -> None:
         if self._has_ended or not self.is_in_transaction:
             raise TransactionError(ENDED)
+
+    def _close_session(self, session: Session) -> None:
+        """Closing drops the changes that are not flushed, and no event announces that."""
+        if session.new or session.dirty or session.deleted:
+            self._has_ended = True
+        type(session).close(session)
 
     def _note_rollback(self, _session: object, transaction: SessionTransaction) -> None:
         """A session that has not flushed yet drops its objects without telling its connection."""
