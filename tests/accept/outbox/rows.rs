@@ -65,7 +65,7 @@ fn a_row_with_deliver_at_waits_in_the_cluster_and_holds_up_no_other() {
     assert_eq!(numbers(&shop.node.list("scheduled ls")), [9]);
 }
 
-/// A service may take the id of its order for each event about that order.
+/// Ids should be unique, but a reused id must not lose an event with other data, whether it is scheduled or not.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn different_rows_with_the_same_id_are_all_published() {
@@ -135,7 +135,7 @@ fn rows_near_the_size_limit_are_published_or_refused() {
     let shop = Shop::started();
     shop.sql(&format!(
         "insert into tidings.outbox (id, topic, type, data, deliver_at)
-         select 'i', 'large', 'a', to_json(repeat('x', {EVENT_BYTES_MAX} - spare)), due
+         select row_number() over (), 'large', 'a', to_json(repeat('x', {EVENT_BYTES_MAX} - spare)), due
          from unnest(array[10, 30, 60]) spare, unnest(array[null, now() - interval '1 day']) due;
          {}",
         insert(1)
