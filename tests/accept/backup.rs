@@ -28,7 +28,7 @@ fn every_command_of_the_page_is_in_a_section_that_a_test_runs() {
     assert_eq!(SECTIONS.map(commands).concat().len(), n_commands);
 }
 
-/// Three nodes with a service, its position and its dead letter, a consumer over HTTP, and a scheduled event.
+/// Three nodes with a service, its position and its dead letter, a consumer over HTTP, a scheduled event and a schedule.
 struct System {
     cluster: Cluster,
     port: u16,
@@ -50,6 +50,7 @@ impl System {
         let system = Self { cluster, port, secret, instance, consumer };
         system.cluster.run("publish users 7 --type user.signed_up.v1");
         system.cluster.run("publish t 0 --type later.v1 --deliver-at 30d");
+        system.cluster.run("schedule set report @yearly --topic t --type due.v1");
         system.assert_handled(1);
         becomes(PATIENCE, json!([0, 1]), || system.lag_and_dead_letters());
         system
@@ -121,6 +122,7 @@ impl System {
         }
         assert_eq!(self.lag_and_dead_letters(), json!([0, 1]));
         assert_eq!(self.cluster.list("scheduled ls").len(), 1);
+        assert_eq!(self.cluster.list("schedule ls").len(), 1);
         wait_until(PATIENCE, || self.instance.log().contains("belongs to another cluster"));
         self.instance = start_instance(&self.cluster, &self.secret, "second.log");
         self.assert_handled(2);

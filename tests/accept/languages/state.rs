@@ -44,8 +44,8 @@ pub(super) fn timers_fire_unless_they_are_cancelled(it: &Deployment) {
 
 /// Both processes declare the schedule, which is due once in 28 years. Its handler adds the length of its name.
 pub(super) fn processes_share_a_schedule_and_its_tick(it: &Deployment) {
-    let schedules = it.cluster.run("schedule ls");
-    let [schedule] = items(&schedules) else { panic!("{schedules}") };
+    let schedules = it.cluster.list("schedule ls");
+    let [schedule] = schedules.as_slice() else { panic!("{schedules:?}") };
     assert!(schedule["next_at"].as_str().unwrap().ends_with("-02-29T02:00:00+09:00"), "{schedule}");
     assert_eq!(it.cluster.run("schedule run accounts.interest")["next_at"], schedule["next_at"]);
     it.wait_until_settled("accounts");

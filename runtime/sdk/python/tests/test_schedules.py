@@ -7,7 +7,7 @@ from support import Done, Job, operate
 
 import tidings
 from tidings import Cx, Service, Tick
-from tidings.testing import StartNode
+from tidings.testing import StartNode, TestNode
 
 
 async def test_each_day_has_one_tick_in_its_zone(tidings_node: StartNode) -> None:
@@ -54,8 +54,8 @@ async def test_a_schedule_ends_with_the_version_that_has_it(tidings_node: StartN
     assert await operate(node, "GET", "/v1/schedules") == []
 
 
-async def test_a_wrong_expression_stops_the_start(tidings_node: StartNode) -> None:
+async def test_a_wrong_expression_stops_the_start() -> None:
     service: Service[None] = Service("reports")
     service.cron("0/15 * * * *", name="often")(lambda: None)
     with pytest.raises(tidings.PlanError, match=r'did you mean "\*/15 '):
-        await tidings_node(service)
+        await TestNode.start(service)
