@@ -60,11 +60,14 @@ lint_typescript() {
         prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/languages/*.mts
 }
 
-# Runs the libraries' own tests with the binary of a profile: debug or release.
+# Runs the libraries' own tests with the binary of a profile: debug or release. With debug, it leaves out the slow
+# tests, and some kinds of database pools.
 test_libraries() {
     local binary
+    local -x QUICK_TESTS=
+    [ "$1" = release ] || QUICK_TESTS=1
     binary=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1/tidings")
-    TIDINGS_BIN=$binary check pytest --quiet runtime/sdk/python
+    TIDINGS_BIN=$binary check pytest --quiet -m "${QUICK_TESTS:+not slow}" runtime/sdk/python
     TIDINGS_BIN=$binary check npm test --silent --workspace tidings
 }
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import os
 import signal
 import socket
 import subprocess
@@ -23,6 +24,9 @@ from support import ONCE, Done, Job
 import tidings
 
 ROOT = Path(__file__).parents[4]
+
+IS_QUICK = bool(os.getenv("QUICK_TESTS"))
+QUICK_SOURCES = ["asyncpg-session", "async-pool", "blocking-session"]
 
 # By the group of their service.
 Sources: TypeAlias = dict[str, Any]
@@ -101,7 +105,7 @@ async def open_sources(url: str) -> AsyncIterator[Sources]:
         unusual = {**unprepared, "autocommit": True, "row_factory": dict_row}
         async_pool = AsyncConnectionPool(url, min_size=1, open=False, kwargs=unusual)
         pool = ConnectionPool(url, min_size=1, open=False, kwargs=unprepared)
-        yield {
+        sources = {
             "asyncpg-session": async_sessionmaker(engine(create_async_engine, "asyncpg")),
             "asyncpg-engine": engine(create_async_engine, "asyncpg"),
             "async-session": async_sessionmaker(engine(create_async_engine, "psycopg")),
@@ -110,6 +114,7 @@ async def open_sources(url: str) -> AsyncIterator[Sources]:
             "blocking-engine": engine(create_engine, "psycopg"),
             "blocking-pool": stack.enter_context(pool),
         }
+        yield {group: sources[group] for group in QUICK_SOURCES} if IS_QUICK else sources
 
 
 def services_of(sources: Sources, body: Body, **options: Any) -> list[tidings.Service]:

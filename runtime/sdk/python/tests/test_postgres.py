@@ -65,7 +65,7 @@ class Base(DeclarativeBase):
 
 class Outbox(Base):
     __tablename__, __table_args__ = "outbox", ({"schema": "tidings"},)
-    seq: Mapped[int] = mapped_column(primary_key=True)
+    id: Mapped[str] = mapped_column(primary_key=True, default="7")
     topic: Mapped[str] = mapped_column(default="results")
     type: Mapped[str] = mapped_column(default="done.v1")
     data: Mapped[dict[str, str]] = mapped_column(JSON)
@@ -110,7 +110,7 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
                 headers = {"source": source, "Tenant": "acme", "other": "x", "causationid": "6"}
                 published = await node.publish(Job(action=source), id="7", headers=headers)
                 assert not published.is_duplicate
-                await node.advance(minutes=30)
+                await node.advance(minutes=15, timeout=120)
             assert server.effects() == {group: ["east", "west"] for group in sources}
             assert await emitters(node) == dict.fromkeys(sources, 2)
             # The first outcome is discarded, so each reply comes from the inbox.
@@ -128,6 +128,7 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
     }
 
 
+@pytest.mark.slow
 async def test_a_kill_between_commit_and_ack_doubles_nothing_and_loses_no_emitted_event(
     server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:
@@ -149,6 +150,7 @@ async def test_a_kill_between_commit_and_ack_doubles_nothing_and_loses_no_emitte
     assert await emitters(node) == dict.fromkeys(sources, 2)
 
 
+@pytest.mark.slow
 async def test_a_handler_waits_for_the_late_commit_or_the_rollback_of_an_earlier_attempt(
     server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:
@@ -158,7 +160,9 @@ async def test_a_handler_waits_for_the_late_commit_or_the_rollback_of_an_earlier
         for end in ("commit", "rollback"):
             earlier.execute(claim, [list(sources), end])
             await node.publish(Job(action=end), id=end)
-            await until(lambda: len(server.run("select 1 from pg_locks where not granted")) == 7)
+            await until(
+                lambda: len(server.run("select 1 from pg_locks where not granted")) == len(sources)
+            )
             earlier.execute(end)
             await node.wait_until_settled()
     assert server.effects() == {group: ["rollback"] for group in sources}
@@ -234,7 +238,7 @@ async def test_only_a_transaction_that_the_handler_has_left_intact_is_acknowledg
 
 
 @pytest.mark.filterwarnings("ignore:transaction already deassociated")
-@pytest.mark.parametrize("interruption", ["timeout", "stop"])
+@pytest.mark.parametrize("interruption", ["timeout", pytest.param("stop", marks=pytest.mark.slow)])
 async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
     interruption: str, server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:
@@ -252,7 +256,7 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
                 await finish(step())
         ended.add(cx.group)
 
-    services = services_of(sources, stubborn, timeout=0.5 if interruption == "timeout" else 600)
+    services = services_of(sources, stubborn, timeout=1 if interruption == "timeout" else 600)
     node = await tidings_node(*services, outbox=server.url)
     await node.publish(Job(action="interrupted"))
     try:
@@ -260,9 +264,9 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
         if interruption == "timeout":
             await node.wait_until_settled()
             for group in sources:
-                assert "timeout of 0.5 s" in (await node.dead_letters(group))[0].error
+                assert "timeout of 1 s" in (await node.dead_letters(group))[0].error
         await node.stop_services()
-        await until(lambda: server.n_open_transactions() == 0)
+        await until(lambda: server.n_open_transactions() == 0, pause=0.1)
     finally:
         may_go_on = True
     await until(lambda: ended == sources.keys())
@@ -325,6 +329,7 @@ async def test_outages_make_no_dead_letters_and_name_their_causes(
     assert set(await asyncio.gather(*replies)) == {1}
 
 
+@pytest.mark.slow
 async def test_batches_reactions_and_ticks_get_sessions_that_are_flushed(
     server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:
@@ -429,7 +434,8 @@ async def test_psycopg_3_3_11_and_asyncpg_0_32_0_report_a_commit_that_has_rolled
     server: Server, sources: Sources
 ) -> None:
     assert (version("psycopg"), version("asyncpg")) == ("3.3.11", "0.32.0")
-    async with sources["async-pool"].connection() as own, sources["asyncpg-engine"].connect() as it:
+    engine = sources["asyncpg-session"].kw["bind"]
+    async with sources["async-pool"].connection() as own, engine.connect() as it:
         for db in ((await it.get_raw_connection()).driver_connection, own):
             async with db.transaction() as transaction:
                 await db.execute("insert into effects values ('', '')")
@@ -440,7 +446,7 @@ async def test_psycopg_3_3_11_and_asyncpg_0_32_0_report_a_commit_that_has_rolled
 
 
 async def test_a_service_that_cannot_commit_once_is_refused(sources: Sources) -> None:
-    database = tidings.Postgres(sources["blocking-engine"])
+    database = tidings.Postgres(sources["blocking-session"])
     with pytest.raises(tidings.PlanError, match="cannot commit together"):
         tidings.Service("a", database=database, state=int)
     with pytest.raises(tidings.PlanError, match="cannot broadcast"):

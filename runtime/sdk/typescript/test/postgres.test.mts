@@ -40,6 +40,11 @@ const Job = event({
   reply: z.int(),
 });
 
+/** Only `.ci/full` runs such a test. */
+function slowTest(name: string, run: (t: TestContext) => Promise<void>): void {
+  if (!process.env.QUICK_TESTS) test(name, run);
+}
+
 const tidings = (...args: string[]) => execute(process.env.TIDINGS_BIN || "tidings", args);
 
 const server = await serve("postgres");
@@ -102,7 +107,7 @@ test("through PgBouncer, a repeat changes nothing, and two sources may share an 
   for (const source of ["east", "west", "east"]) {
     const headers = { source, Tenant: "acme", other: "x", causationid: "6" };
     assert.ok(!(await node.publish(Job, source, { id: "7", headers })).isDuplicate);
-    await node.advance("30m");
+    await node.advance("15m");
   }
   // The first outcome is discarded, so the reply comes from the inbox.
   assert.equal(await node.ask(pooled, Job, "asked"), 1);
@@ -118,24 +123,27 @@ test("through PgBouncer, a repeat changes nothing, and two sources may share an 
   });
 });
 
-test("a kill between commit and ack doubles nothing, and loses neither event nor reply", async (t) => {
-  const node = await start(t, []);
-  const successor = () => ledger().on(Add, (_, cx) => noteAndEmit("again", cx));
-  // Only a group that exists can be asked.
-  await (await node.start(successor())).stop();
-  const reply = node.ask("ledger", Add, { key: "a", by: 1 }, { timeout: "100s" });
-  const env = { TIDINGS_CLIENT__SERVER: node.url };
-  const killed = execute(process.execPath, [`${import.meta.dirname}/killed.mts`, server.url], {
-    env,
-    signal: t.signal,
-  });
-  await assert.rejects(killed, { signal: "SIGKILL" });
-  await node.start(successor());
-  assert.equal(await reply, 42);
-  assert.deepEqual([await node.published(Noted), await effects()], [["killed"], ["killed"]]);
-});
+slowTest(
+  "a kill between commit and ack doubles nothing, and loses neither event nor reply",
+  async (t) => {
+    const node = await start(t, []);
+    const successor = () => ledger().on(Add, (_, cx) => noteAndEmit("again", cx));
+    // Only a group that exists can be asked.
+    await (await node.start(successor())).stop();
+    const reply = node.ask("ledger", Add, { key: "a", by: 1 }, { timeout: "100s" });
+    const env = { TIDINGS_CLIENT__SERVER: node.url };
+    const killed = execute(process.execPath, [`${import.meta.dirname}/killed.mts`, server.url], {
+      env,
+      signal: t.signal,
+    });
+    await assert.rejects(killed, { signal: "SIGKILL" });
+    await node.start(successor());
+    assert.equal(await reply, 42);
+    assert.deepEqual([await node.published(Noted), await effects()], [["killed"], ["killed"]]);
+  },
+);
 
-test("a handler waits for the late commit or the rollback of an earlier attempt", async (t) => {
+slowTest("a handler waits for the late commit or the rollback of an earlier attempt", async (t) => {
   const node = await start(t, [ledger().on(Job, noteAndEmit)]);
   const earlier = await server.pool.connect();
   t.after(() => earlier.release(true));
@@ -213,18 +221,21 @@ test("after a timeout or a lost lease, a handler holds no lock and cannot write"
   assert.deepEqual(await effects(), ["call 3"]);
 });
 
-test("a slow statement is the fault of its handler, and a wait for the pool is not", async (t) => {
-  const slow = ledger({ timeout: 200 }).on(Job, (_, cx) => {
-    cx.db.query("select pg_sleep(60)").catch(() => {});
-  });
-  const node = await start(t, [slow]);
-  const only = await slow.plan.database!.pool.connect();
-  await node.publish(Job, "");
-  await until(async () => (await operate(node, "/v1/groups/ledger")).unavailable, 200);
-  only.release();
-  await node.advance("1m");
-  assert.match((await node.deadLetters())[0]!.message, /timeout of 200 ms/);
-});
+slowTest(
+  "a slow statement is the fault of its handler, and a wait for the pool is not",
+  async (t) => {
+    const slow = ledger({ timeout: 200 }).on(Job, (_, cx) => {
+      cx.db.query("select pg_sleep(60)").catch(() => {});
+    });
+    const node = await start(t, [slow]);
+    const only = await slow.plan.database!.pool.connect();
+    await node.publish(Job, "");
+    await until(async () => (await operate(node, "/v1/groups/ledger")).unavailable, 200);
+    only.release();
+    await node.advance("1m");
+    assert.match((await node.deadLetters())[0]!.message, /timeout of 200 ms/);
+  },
+);
 
 test("outages make no dead letters, name their causes, and end no process", async (t) => {
   const handle = async (text: string, cx: Cx) => {
@@ -250,7 +261,7 @@ test("outages make no dead letters, name their causes, and end no process", asyn
   assert.deepEqual(await effects(), ["first", "stale"]);
 });
 
-test("batches, reactions, catch-alls and ticks get transactions", async (t) => {
+slowTest("batches, reactions, catch-alls and ticks get transactions", async (t) => {
   const sizes: number[] = [];
   let isMended = false;
   const sink = ledger({ batch: { size: 5, wait: "1s" } })
@@ -346,7 +357,7 @@ test("a service that cannot commit once is refused", () => {
   assert.throws(() => postgres(new pg.Client()), /takes a Pool/);
 });
 
-test("the code of docs/inbox.md compiles and works", async (t) => {
+slowTest("the code of docs/inbox.md compiles and works", async (t) => {
   const cwd = await compilePage(t, "inbox.md");
   await server.run("create table payments (order_id text, cents int)");
   const { PATH, TIDINGS_BIN } = process.env;
