@@ -66,12 +66,12 @@ impl Ledger {
         ))
     }
 
-    /// Waits until this many sessions wait for a kind of lock.
+    /// Waits until at least this many sessions wait for a kind of lock.
     #[track_caller]
     fn wait_for_waiters(&self, n: i64, lock: &str) {
         let count =
             format!("select count(*) from pg_locks where locktype = '{lock}' and not granted");
-        becomes(PATIENCE, n, || self.sql.number(&count));
+        wait_until(PATIENCE, || n <= self.sql.number(&count));
     }
 
     fn dead_letters(&self) -> Vec<Value> {

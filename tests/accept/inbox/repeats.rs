@@ -29,7 +29,8 @@ impl Ledger {
         self.node.wait_until_settled();
         let booked = self.booked(name);
         for service in ["ledger", "plain"] {
-            let n_emitted = booked.iter().filter(|it| it["headers"]["source"] == service).count();
+            let headers = booked.iter().flat_map(|it| it["headers"].as_array().unwrap());
+            let n_emitted = headers.filter(|it| it[0] == "source" && it[1] == service).count();
             assert_eq!(
                 [self.n_effects(service, name), n_emitted as i64],
                 [n_events; 2],
@@ -89,7 +90,8 @@ fn killed_between_commit_and_ack(it: &mut Ledger) {
 fn a_handler_commits_after_its_event_was_delivered_again(it: &mut Ledger) {
     it.kill_during_commits("plain", "late");
     it.start();
-    it.wait_for_waiters(2, "transactionid");
+    // After a crash, a node may repeat the interrupted handlers one at a time.
+    it.wait_for_waiters(1, "transactionid");
     it.sql.run("select pg_advisory_unlock(1)");
     it.assert_once("late", 1, 2);
     becomes(PATIENCE, json!("late"), || it.ask("plain", "late")["reply"].take());
@@ -98,8 +100,9 @@ fn a_handler_commits_after_its_event_was_delivered_again(it: &mut Ledger) {
 
 fn emitted_events_have_their_headers_and_their_delay(it: &Ledger) {
     let cause = with(scripted("caused", "", "remind"), "id", "cause-1");
-    it.handle(&with(cause, "headers", json!({"correlationid": "c", "private": "p"})));
-    let expected = json!({"causationid": "cause-1", "correlationid": "c", "source": "ledger"});
+    it.handle(&with(cause, "headers", json!([["correlationid", "c"], ["private", "p"]])));
+    let expected =
+        json!([["causationid", "cause-1"], ["correlationid", "c"], ["source", "ledger"]]);
     let booked = it.booked("caused");
     let own: Vec<_> =
         booked.iter().filter(|it| it["headers"] == expected).map(|it| &it["data"]).collect();
@@ -148,7 +151,7 @@ fn a_redrive_behind_a_later_event_of_its_key_takes_effect(it: &Ledger) {
 
 fn equal_ids_of_two_sources_both_take_effect(it: &Ledger) {
     for source in ["east", "west"] {
-        it.handle(&with(with(entry("twins"), "id", "1"), "headers", json!({"source": source})));
+        it.handle(&with(with(entry("twins"), "id", "1"), "headers", json!([["source", source]])));
     }
     it.assert_once("twins", 2, 2);
 }
