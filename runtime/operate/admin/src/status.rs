@@ -24,7 +24,7 @@ use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
-use crate::problems::schedule::{overdue_schedules, schedule_full};
+use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::{disk, drop_explained, duplicates, problems, retention, sort};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
@@ -131,6 +131,7 @@ impl Admin {
             .extend(full.into_iter().map(|topic| schedule_full(&self.reader.topic_text(topic))));
         let wall_ms = self.node.wall_ms();
         problems.extend(self.node.read_state(move |it| overdue_schedules(it, wall_ms)).await?);
+        problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         sort(&mut problems);

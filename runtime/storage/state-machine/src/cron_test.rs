@@ -4,7 +4,7 @@ use tidings_types::credential::{Credential, Permissions, Verifier};
 use tidings_types::cron::{
     Advance, Definition, ScheduleChange, ScheduleRefused, TickEvent, Timing,
 };
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_share::{DiskShares, Holder};
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, TopicId};
@@ -103,8 +103,10 @@ fn storing_again_changes_nothing_and_a_new_expression_keeps_an_overdue_tick() {
 #[test]
 fn a_tick_stays_due_while_the_disk_is_full() {
     let mut state = with_schedule();
-    let (tick, full) =
-        (next_tick(&state), DiskShares { is_disk_full: true, ..DiskShares::default() });
+    let (tick, full) = (
+        next_tick(&state),
+        DiskShares { is_disk_full: true, used_up: [Holder::Events(TOPIC)].into(), share_bytes: 0 },
+    );
     command(&mut state, Command::SetDiskShares(full)).unwrap();
     assert_eq!(command(&mut state, tick.clone()), Err(Refused::DiskFull));
     command(&mut state, Command::SetDiskShares(DiskShares::default())).unwrap();

@@ -12,6 +12,8 @@ const FIELDS: [(&str, u32, u32); 5] =
 const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
 /// A zone that is less similar than this is not suggested.
 const SIMILARITY_MIN: f64 = 0.65;
+/// Such as `CEST`, which only resembles a city by chance.
+const ABBREVIATION_BYTES_MAX: usize = 4;
 
 /// Parses an expression. The error says why it is wrong, and which expression was probably meant.
 pub(super) fn check_expression(expression: &str) -> Result<croner::Cron, String> {
@@ -165,7 +167,7 @@ pub(super) fn advise_zone(wanted: &str, zones: &TimeZoneDatabase) -> String {
     let names = zones.available().map(|name| name.as_str().to_owned());
     let places = names.filter(|name| name.contains('/') && !name.starts_with("Etc/"));
     match places.map(|name| (similarity(&name), name)).max_by(|a, b| a.0.total_cmp(&b.0)) {
-        Some((similarity, name)) if SIMILARITY_MIN <= similarity => format!("did you mean {name:?}?"),
+        Some((similarity, name)) if SIMILARITY_MIN <= similarity && ABBREVIATION_BYTES_MAX < wanted.len() => format!("did you mean {name:?}?"),
         _ => "use \"UTC\" or a name of the IANA database, such as \"Europe/Berlin\" or \"America/New_York\"".to_owned(),
     }
 }

@@ -32,6 +32,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A schedule is removed once its service has run without it for this time. During a deploy, the only process that
 /// declares it may be restarting.
 const UNDECLARED_MAX: Duration = Duration::from_secs(60);
+/// The clock of an earlier leader may have been this far ahead without being wrong.
+const CLOCK_SKEW_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ticker {
@@ -172,9 +174,7 @@ pub(crate) fn plan(
         ScheduleRequest::Declare { group, schedules } => missing(state, group, &schedules)?,
         ScheduleRequest::Set { name, definition } => vec![(name, definition)],
         ScheduleRequest::Run { name } => {
-            let schedule = state.cron_schedule(&name)?;
-            let cron = parse_named(&name, &schedule.definition.timing)?;
-            return Ok(Some(tick((&name, schedule, &cron), wall_ms, None)?));
+            return Ok(Some(extra_tick(&name, state.cron_schedule(&name)?, wall_ms)?));
         }
     };
     let mut schedules = Vec::new();
@@ -230,7 +230,19 @@ fn due_tick(
     tick((name, schedule, &cron), due_ms, Some(Advance { revision: schedule.revision, next_ms }))
 }
 
-/// The tick with this due time. Without `advance`, it is an extra tick.
+/// An operator's tick. It also brings back a schedule that a wrong clock has moved into the future.
+fn extra_tick(
+    name: &ScheduleName,
+    schedule: &CronSchedule,
+    wall_ms: u64,
+) -> Result<ScheduleChange, ScheduleRefused> {
+    let cron = parse_named(name, &schedule.definition.timing)?;
+    let earlier_ms = cron.next_after(wall_ms + CLOCK_SKEW_MS).filter(|&it| it < schedule.next_ms);
+    let advance = earlier_ms.map(|next_ms| Advance { revision: schedule.revision, next_ms });
+    tick((name, schedule, &cron), wall_ms, advance)
+}
+
+/// The tick with this due time. Without `advance`, the next due time stays.
 fn tick(
     (name, schedule, cron): (&ScheduleName, &CronSchedule, &Cron),
     due_ms: u64,

@@ -1,4 +1,4 @@
-//! The problems of work for later: a topic without room for scheduled events, and an overdue cron schedule.
+//! The problems of work for later: a topic without room for scheduled events, and a cron schedule that does not tick.
 
 use tidings_api::{ProblemInfo, time_text};
 use tidings_config::quantity::show_rounded_size;
@@ -10,8 +10,8 @@ use crate::problems::text::problem;
 
 /// A tick may be this late, which is longer than an election or the restart of a service.
 const LATE_MS: u64 = 60_000;
-/// Many overdue schedules have one cause.
-const OVERDUE_SHOWN_MAX: usize = 10;
+/// If many schedules have a problem, it has one cause.
+const SCHEDULES_SHOWN_MAX: usize = 10;
 
 pub(crate) fn schedule_full(topic: &str) -> ProblemInfo {
     ProblemInfo {
@@ -57,5 +57,26 @@ pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<Probl
             ..problem(2, "schedule_overdue", format!("The schedule {name} is overdue"))
         }
     };
-    overdue.take(OVERDUE_SHOWN_MAX).map(describe).collect()
+    overdue.take(SCHEDULES_SHOWN_MAX).map(describe).collect()
+}
+
+/// The cron schedules that have ticked while the clock was ahead.
+pub(crate) fn schedules_ahead(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
+    let is_ahead = |it: &CronSchedule| it.last.is_some_and(|last| wall_ms + LATE_MS < last.due_ms);
+    let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| ProblemInfo {
+        detail: format!(
+            "Its last tick is in the future, so it does not tick before {}. If the clock is right now, an extra tick \
+             sets the schedule back.",
+            time_text(schedule.next_ms)
+        ),
+        command: format!("tidings schedule run {name}"),
+        ..problem(2, "schedule_ahead", format!("The schedule {name} is ahead of the clock"))
+    };
+    state
+        .cron_schedules()
+        .iter()
+        .filter(|(_, it)| is_ahead(it))
+        .take(SCHEDULES_SHOWN_MAX)
+        .map(describe)
+        .collect()
 }

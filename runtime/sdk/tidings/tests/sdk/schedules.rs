@@ -289,6 +289,24 @@ async fn a_schedule_follows_the_versions_that_keep_running() {
     assert_eq!(cron_after(15.secs()).await, None);
     cluster.wait_until_settled(GROUP).await;
     assert_eq!((journal.ticks().len(), cluster.node(1).dead_letters().await.len()), (4, 0));
+    assert!(problems(cluster.node(1)).await.contains("events_lost"));
+}
+
+/// A lone node believes its clock when it starts.
+#[tokio::test(start_paused = true)]
+async fn a_schedule_that_a_wrong_clock_has_moved_is_a_problem_until_it_is_run() {
+    const MONTH_MS: i64 = 30 * 86_400_000;
+    let journal = Journal::default();
+    let mut node = journal.service::<Hourly>().start().await;
+    for by_ms in [MONTH_MS, -MONTH_MS] {
+        node.set_wall_clock(by_ms);
+        node = journal.service::<Hourly>().start_on(node.stop().await).await;
+        sleep(2.secs()).await;
+    }
+    assert!(problems(&node).await.contains("schedule_ahead"));
+    let schedule = node.admin().run_schedule(&sweep()).await.unwrap();
+    assert_eq!(schedule.next_at, "2026-01-01T01:00:00+00:00");
+    assert!(!problems(&node).await.contains("schedule_ahead"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -138,7 +138,7 @@ fn tick(
     if records.topic != topic || advance.is_some_and(|it| it.revision != schedule.revision) {
         return Err(ScheduleRefused::Outdated.into());
     }
-    if advance.is_some_and(|it| !(schedule.next_ms..it.next_ms).contains(&due_ms)) {
+    if advance.is_some_and(|it| it.next_ms <= due_ms) {
         return Err(Refused::Malformed);
     }
     state.disk_shares.check_topic(topic, false)?;

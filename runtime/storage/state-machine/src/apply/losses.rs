@@ -3,10 +3,11 @@
 //! A command that names single events, such as a discard of dead letters, loses nothing that its caller has not
 //! chosen. Nor does the end of an instance: its broadcast groups have served only that process.
 
+use tidings_types::cron::ScheduleChange;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::name::TopicSource;
+use tidings_types::name::{ScheduleName, TopicSource};
 use tidings_types::offset::Offset;
 use tidings_types::retention::Retention;
 
@@ -42,6 +43,9 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
                 .values()
                 .filter_map(|it| unsettled(state, it, place, LossCause::Unsubscribed));
             left.chain(scheduled(state, topic)).collect()
+        }
+        Command::ChangeCron(ScheduleChange::Remove { ref name }) => {
+            Vec::from_iter(last_tick(state, name))
         }
         _ => Vec::new(),
     };
@@ -93,6 +97,13 @@ fn unsettled(
     let gaps = left.map_or_else(|| group.unsettled(topic, end), |cursor| cursor.gaps(end));
     let n_events = gaps.iter().map(|range| u64::from(range.len)).sum();
     Some(Loss { group: Some(group.name.clone()), source: found.name.to_string(), cause, n_events })
+}
+
+/// The tick that still waits when its schedule is removed.
+fn last_tick(state: &StateMachine, name: &ScheduleName) -> Option<Loss> {
+    let schedule = state.cron.all().get(name).filter(|it| state.awaits_last_tick(it))?;
+    let group = Some(state.groups.get(&schedule.definition.group?)?.name.clone());
+    Some(Loss { group, source: name.tick_type(), cause: LossCause::TypeForgotten, n_events: 1 })
 }
 
 fn scheduled(state: &StateMachine, topic: TopicId) -> Option<Loss> {
