@@ -9,6 +9,10 @@ use crate::project::FILE;
 fn copy_shop(folder: &Folder, flags: &[&str]) {
     let mut copy = Command::new(in_repository("tests/accept/shop/copy.sh"));
     copy.arg(folder.path()).arg(example("orders")).args(flags).text();
+    // Python compiles these packages at their first import, which must not count against the start of the catalog.
+    let imports =
+        "import fastapi, psycopg, sqlalchemy.dialects.postgresql, sqlalchemy.ext.asyncio, tidings";
+    python("fastapi psycopg sqlalchemy uvicorn").args(["-c", imports]).text();
 }
 
 /// Returns the body of the response, followed by its status.
