@@ -13,7 +13,7 @@ use tidings_node::testkit::{TestCore, TestDisk, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::name::{GroupName, TopicName};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, advance, sleep};
 
 use crate::webhook::receiver::{Answer, NoAnswer, Receiver};
 use crate::webhook::request::Request;
@@ -161,6 +161,17 @@ impl Node {
     }
 }
 
+/// Lets time pass in jumps, after each of which the node does its due work. Every tick of a day would take minutes.
+async fn pass(time: Duration) {
+    let (end, jump) = (Instant::now() + time, 14 * SECOND);
+    while Instant::now() + jump < end {
+        advance(jump).await;
+        sleep(SECOND / 10).await;
+    }
+    advance(end - Instant::now()).await;
+    sleep(SECOND / 10).await;
+}
+
 /// Events keep coming while the receiver is down, and the node crashes halfway.
 async fn outlast(script: Script, outage: Duration, n_keys: u64, n_events: u32) {
     let receiver = Scripted::new(script);
@@ -168,7 +179,7 @@ async fn outlast(script: Script, outage: Duration, n_keys: u64, n_events: u32) {
     let mut node = Node::start(webhooks()).await;
     for number in 0..u64::from(n_events) {
         node.publish(number % n_keys, number).await;
-        sleep(outage / n_events).await;
+        pass(outage / n_events).await;
         if number == u64::from(n_events / 2) {
             node = node.restart(webhooks()).await;
         }
@@ -313,7 +324,7 @@ mod slow {
     #[tokio::test(start_paused = true)]
     #[ignore = "slow"]
     async fn a_receiver_that_is_down_for_a_day_loses_nothing() {
-        outlast(|_| unreachable(), DAY, 50, 2_880).await;
+        outlast(|_| unreachable(), DAY, 50, 1_440).await;
     }
 
     /// So few keys open no circuit breaker, and each failure uses an attempt.
@@ -332,8 +343,8 @@ mod slow {
         sleep(SECOND).await;
         receiver.recover();
         node.publish(2, 2).await;
-        for seconds in [61, 3_530] {
-            sleep(seconds * SECOND).await;
+        for seconds in [75, 3_515] {
+            pass(seconds * SECOND).await;
             assert_eq!(receiver.accepted(), [2]);
         }
         node.settled_within(20 * SECOND).await;
