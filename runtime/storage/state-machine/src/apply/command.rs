@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
+use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
@@ -69,7 +70,9 @@ fn execute(
             create_group(state, (name, None), (topics, start), &types, effects)
                 .map(CommandReply::Group)
         }
-        Command::ForgetType { group, filters, .. } => forget_type(state, group, &filters, effects),
+        Command::ForgetType { group, filters, .. } => {
+            purge::forget_type(state, group, &filters, effects)
+        }
         Command::JoinGroup { group, node, incarnation } => {
             join(state, group, (node, incarnation, 0), effects).map(|()| CommandReply::Done)
         }
@@ -159,7 +162,16 @@ fn execute(
         Command::CountPublished { .. } => Err(Refused::Malformed),
         // The leader proposes a `ChangeCron` instead.
         Command::RequestCron(_) => Err(Refused::Malformed),
-        Command::ChangeCron(change) => cron::change(state, change, (at, body), effects),
+        Command::ChangeCron(ScheduleChange::Store { wall_ms, schedules }) => {
+            cron::store(state, wall_ms, schedules, effects).map(|()| CommandReply::Done)
+        }
+        Command::ChangeCron(ScheduleChange::Remove { name }) => {
+            cron::remove(state, name, effects).map(|()| CommandReply::Done)
+        }
+        Command::ChangeCron(ScheduleChange::Tick { name, advance, records }) => {
+            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
+            cron::tick(state, (&name, advance), section, effects).map(|()| CommandReply::Done)
+        }
         Command::OpenInstance { credential, nonce, host } => {
             state.open_instance(credential, nonce, host)
         }
@@ -443,22 +455,6 @@ fn filters_after(
     Ok(filters)
 }
 
-pub(super) fn forget_type(
-    state: &mut StateMachine,
-    group: GroupId,
-    forgotten: &EventFilters,
-    effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    let found = group_mut(&mut state.groups, group)?;
-    let kept = found.filters.select(|it| forgotten.position(it).is_none());
-    if kept.len() == found.filters.len() {
-        return Err(Refused::NoSuchType);
-    }
-    found.filters = Arc::new(kept);
-    effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
-    Ok(CommandReply::Done)
-}
-
 /// A node's newest incarnation is remembered for all groups, because commands of older incarnations
 /// may arrive late. An instance must be open.
 fn join(
@@ -566,11 +562,7 @@ const LENGTH_BYTES: usize = 8;
 
 /// The records sections at the end of a command that starts at `at`, each with its own start. They
 /// share the memory of the command.
-pub(super) fn last_sections(
-    at: u32,
-    body: &Bytes,
-    sections: &[impl AsRef<[u8]>],
-) -> Vec<(u32, Bytes)> {
+fn last_sections(at: u32, body: &Bytes, sections: &[impl AsRef<[u8]>]) -> Vec<(u32, Bytes)> {
     let lengths = sections.iter().map(|section| section.as_ref().len());
     let mut start = body.len() - lengths.clone().map(|len| LENGTH_BYTES + len).sum::<usize>();
     let place = |len: usize| {

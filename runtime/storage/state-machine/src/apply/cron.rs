@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
-use tidings_types::cron::{Advance, Definition, ScheduleChange, ScheduleRefused};
-use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::cron::{Advance, Definition, ScheduleRefused};
+use tidings_types::effect::{Effect, Refused};
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::records::Records;
@@ -12,29 +12,11 @@ use tidings_types::name::ScheduleName;
 use tidings_types::share::{Share, Usage};
 
 use super::append_records;
-use super::command::{forget_type, last_sections};
+use super::purge::forget_type;
 use crate::cron::LastTick;
 use crate::state::StateMachine;
 
-/// Applies a change whose command starts at `at` in its entry's data.
-pub(super) fn change(
-    state: &mut StateMachine,
-    change: ScheduleChange,
-    (at, body): (u32, &Bytes),
-    effects: &mut Vec<Effect>,
-) -> Result<CommandReply, Refused> {
-    match change {
-        ScheduleChange::Store { wall_ms, schedules } => store(state, wall_ms, schedules, effects)?,
-        ScheduleChange::Remove { name } => remove(state, name, effects)?,
-        ScheduleChange::Tick { name, advance, records } => {
-            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
-            tick(state, (&name, advance), section, effects)?;
-        }
-    }
-    Ok(CommandReply::Done)
-}
-
-fn store(
+pub(super) fn store(
     state: &mut StateMachine,
     wall_ms: u64,
     schedules: Vec<(ScheduleName, Definition, u64)>,
@@ -107,7 +89,7 @@ fn check_room_of_group(
     Ok(())
 }
 
-fn remove(
+pub(super) fn remove(
     state: &mut StateMachine,
     name: ScheduleName,
     effects: &mut Vec<Effect>,
@@ -121,7 +103,8 @@ fn remove(
     Ok(())
 }
 
-fn tick(
+/// Appends the section of a tick, which starts at `at` in its entry's data.
+pub(super) fn tick(
     state: &mut StateMachine,
     (name, advance): (&ScheduleName, Option<Advance>),
     (at, section): (u32, Bytes),

@@ -1,8 +1,9 @@
-//! Trims topics, purges the log, and removes groups, subscriptions and topics.
+//! Trims topics, purges the log, and removes groups, event types, subscriptions and topics.
 
 use std::sync::Arc;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::name::{TopicName, service_of};
 use tidings_types::offset::{LogIndex, Offset};
@@ -89,6 +90,22 @@ pub(super) fn remove_group(
         // The topic stays if another group reads it.
         let _ = remove_topic(state, topic, effects);
     }
+    Ok(CommandReply::Done)
+}
+
+pub(super) fn forget_type(
+    state: &mut StateMachine,
+    group: GroupId,
+    forgotten: &EventFilters,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let found = group_mut(&mut state.groups, group)?;
+    let kept = found.filters.select(|it| forgotten.position(it).is_none());
+    if kept.len() == found.filters.len() {
+        return Err(Refused::NoSuchType);
+    }
+    found.filters = Arc::new(kept);
+    effects.push(Effect::GroupChanged(found.snapshot(group, &state.topics)));
     Ok(CommandReply::Done)
 }
 
