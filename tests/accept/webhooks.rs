@@ -135,13 +135,13 @@ fn failures_are_shown_with_the_answer_and_without_credentials() {
         ("echo", echo, "404 Not Found no route for POST /***?***=***"),
         ("moved", answering(|_| answer("307 Moved\r\nlocation: /new", "")), "follow no redirects"),
         ("busy", answering(|_| answer("503 Busy\r\nretry-after: 900", "back soon")), "back soon"),
-        ("silent", answering(|_| String::new()), "has not answered within 1s"),
+        ("silent", answering(|_| String::new()), "has not answered within 3s"),
         ("down", format!("127.0.0.1:{}", free_port()), "Connection refused"),
         ("wordy", answering(|_| answer("200 OK", &"a".repeat(1 << 20))), "1 event "),
         ("proxied", "crm.invalid".to_owned(), "1 event "),
     ];
     let webhooks = cases.each_ref().map(|(name, address, _)| {
-        let timeout = if *name == "silent" { "1s" } else { "5m" };
+        let timeout = if *name == "silent" { "3s" } else { "5m" };
         let more = format!("timeout = '{timeout}'\nretry_for = '0s'\nheaders.x-key = 'sesame4'");
         webhook(&node, name, &format!("http://me:sesame1@{address}/sesame2?key=sesame3"), &more)
     });

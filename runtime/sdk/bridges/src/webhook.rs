@@ -68,8 +68,13 @@ fn spec_for(
         ..BridgeInfo::default()
     }));
     let secrets = Secrets::new(config)?;
-    let webhook =
-        Arc::new(Webhook::new(receiver, secrets, declaration.clone(), Arc::clone(&status)));
+    let webhook = Arc::new(Webhook::new(
+        receiver,
+        secrets,
+        declaration.clone(),
+        Arc::clone(&status),
+        config.retry_for,
+    ));
     let policy = HandlerPolicy {
         retry: retry_policy(config.retry_for),
         timeout: config.timeout + TIMEOUT_MARGIN,

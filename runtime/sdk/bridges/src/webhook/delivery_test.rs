@@ -283,7 +283,7 @@ async fn gone_pauses_the_webhook_with_a_reason_that_outlasts_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_uses_no_attempt_and_holds_back_other_keys_once() {
+async fn retry_after_uses_no_attempt_and_holds_back_only_its_key() {
     let receiver = Scripted::new(|number| if number == 1 { busy_for(10) } else { status(200) });
     let config = WebhookConfig { retry_for: Some(Duration::ZERO), ..config() };
     let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
@@ -295,12 +295,12 @@ async fn retry_after_uses_no_attempt_and_holds_back_other_keys_once() {
     receiver.recover();
     assert_eq!(node.settled_within(10 * SECOND).await.dead_letters, 0);
     let calls = receiver.calls().into_iter().map(|call| ((call.at - began).as_secs(), call.number));
-    assert_eq!(calls.collect::<BTreeSet<_>>(), [(0, 1), (10, 1), (10, 2), (15, 3), (20, 1)].into());
+    assert_eq!(calls.collect::<BTreeSet<_>>(), [(0, 1), (10, 1), (1, 2), (15, 3), (20, 1)].into());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refused_event_becomes_a_dead_letter_and_frees_its_key() {
-    let receiver = Scripted::new(|number| status(if number == 1 { 422 } else { 200 }));
+    let receiver = Scripted::new(|number| status(if number == 1 { 500 } else { 200 }));
     let config = WebhookConfig { retry_for: Some(3 * SECOND), ..config() };
     let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
     node.publish(0, 1).await;
@@ -308,6 +308,33 @@ async fn a_refused_event_becomes_a_dead_letter_and_frees_its_key() {
     assert_eq!(node.settled_within(10 * SECOND).await.dead_letters, 1);
     let numbers: Vec<_> = receiver.calls().iter().map(|call| call.number).collect();
     assert_eq!(numbers, [1, 1, 1, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receiver_that_defers_every_event_is_spared_the_backlog() {
+    let receiver = Scripted::new(|_| busy_for(4));
+    let config = WebhookConfig { concurrency: 1, ..config() };
+    let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
+    for number in 0..30 {
+        node.publish(number, number).await;
+    }
+    sleep(3 * SECOND).await;
+    assert_eq!(receiver.calls().len(), 5);
+    receiver.recover();
+    node.settled_within(10 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_that_the_receiver_rejects_is_retried_rarely() {
+    let receiver = Scripted::new(|_| status(422));
+    let config = WebhookConfig { retry_for: Some(900 * SECOND), ..config() };
+    let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
+    node.publish(0, 1).await;
+    pass(880 * SECOND).await;
+    assert_eq!(node.admin.group(&crm()).await.unwrap().retrying, 1);
+    pass(520 * SECOND).await;
+    assert_eq!(node.settled_within(SECOND).await.dead_letters, 1);
+    assert!(receiver.calls().len() < 20, "{}", receiver.calls().len());
 }
 
 #[test]

@@ -55,7 +55,8 @@ impl HttpReceiver {
             // Only the operator chooses who gets the events.
             .redirect(redirect::Policy::none())
             .timeout(config.timeout)
-            .connect_timeout(CONNECT_TIMEOUT)
+            // It must end first, so that a silent host is not taken for a slow answer.
+            .connect_timeout(CONNECT_TIMEOUT.min(config.timeout * 9 / 10))
             .pool_idle_timeout(IDLE_TIME_MAX)
             .build()
             .map_err(causes)?;

@@ -5,6 +5,7 @@
 //! | 2xx | The event is acknowledged. |
 //! | 410 | The group is paused, and the event waits. |
 //! | 429 or 503, with `retry-after` | The event waits for that time, and uses no attempt. |
+//! | 400, 409, 413 or 422 | The attempt has failed because of the event, so its retries become rare. |
 //! | no connection | The event waits for the receiver, and uses no attempt. |
 //! | any other, or none | The attempt has failed. |
 
@@ -19,7 +20,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::{BoxFuture, Handler, ServiceEnv, WorkerEvents};
 use tidings_node::shared::bridge_status::BridgeStatus;
 use tidings_types::layout::acks::FailureClass;
-use tidings_types::layout::command::Command;
+use tidings_types::layout::command::{Command, DeadReason};
 use tidings_types::seam::millis;
 use tokio::time::sleep;
 use tracing::warn;
@@ -31,7 +32,12 @@ use crate::webhook::secrets::Secrets;
 const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 /// The longest time for which `retry-after` also holds back the events of other keys.
-const QUIET_TIME_MAX: Duration = Duration::from_secs(60);
+const QUIET_TIME_MAX: Duration = Duration::from_secs(5);
+/// It does so once this many new events in a row were deferred. Beside successes, it may concern only one tenant.
+const QUIET_AFTER_EVENTS: u64 = 5;
+/// These answers concern the event itself, so they hardly change within minutes.
+const REJECTIONS: [u16; 4] = [400, 409, 413, 422];
+const REJECTED_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// A worker that may not send returns its event after this time, so that it delays no shutdown or seek.
 const RETURN_AFTER: Duration = Duration::from_millis(250);
 /// The time between two log lines about failed requests.
@@ -43,6 +49,9 @@ pub(super) struct Webhook<R> {
     secrets: Secrets,
     declaration: Declaration,
     status: Arc<BridgeStatus>,
+    retry_for: Option<Duration>,
+    /// First attempts that were answered with `retry-after` since the last success.
+    n_deferred: AtomicU64,
     /// The receiver has asked for no requests until then.
     quiet_until_ms: AtomicU64,
     next_log_ms: AtomicU64,
@@ -54,9 +63,19 @@ impl<R> Webhook<R> {
         secrets: Secrets,
         declaration: Declaration,
         status: Arc<BridgeStatus>,
+        retry_for: Option<Duration>,
     ) -> Self {
-        let (quiet_until_ms, next_log_ms) = Default::default();
-        Self { receiver, secrets, declaration, status, quiet_until_ms, next_log_ms }
+        let (n_deferred, quiet_until_ms, next_log_ms) = Default::default();
+        Self {
+            receiver,
+            secrets,
+            declaration,
+            status,
+            retry_for,
+            n_deferred,
+            quiet_until_ms,
+            next_log_ms,
+        }
     }
 }
 
@@ -95,6 +114,7 @@ impl<R: Receiver> Sender<R> {
         match self.send(delivery, &topic).await {
             Ok(answer) if answer.status.is_success() => {
                 self.webhook.status.copied(1, (None, None), events.wall_ms());
+                self.webhook.n_deferred.store(0, Ordering::Relaxed);
                 DeliveryResult::Done
             }
             Ok(answer) => self.refused(delivery, events, answer).await,
@@ -140,14 +160,27 @@ impl<R: Receiver> Sender<R> {
             (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, Some(after)) => {
                 let after = after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX);
                 // An event that gets this answer every time must not stop the other keys every time.
-                if delivery.attempt == 1 {
+                if delivery.attempt == 1
+                    && QUIET_AFTER_EVENTS
+                        <= self.webhook.n_deferred.fetch_add(1, Ordering::Relaxed) + 1
+                {
                     let until_ms = self.now_ms() + millis(after.min(QUIET_TIME_MAX));
                     self.webhook.quiet_until_ms.fetch_max(until_ms, Ordering::Relaxed);
                 }
                 events.retry_in(delivery, after, reason)
             }
+            (status, _) if REJECTIONS.contains(&status.as_u16()) => self.rejected(delivery, reason),
             _ => events.failed(delivery, FailureClass::Error, reason),
         }
+    }
+
+    /// The delay grows with the time since the first failure, which makes about a hundred attempts in three days.
+    fn rejected(&self, delivery: &Delivery, message: String) -> DeliveryResult {
+        if self.webhook.retry_for.is_some_and(|limit| limit <= delivery.failing_for) {
+            return DeliveryResult::DeadLetter { reason: DeadReason::AttemptsExhausted, message };
+        }
+        let after = (delivery.failing_for / 2).clamp(RETRY_AFTER_MIN, REJECTED_DELAY_MAX);
+        DeliveryResult::Retry { after, class: FailureClass::Error, message }
     }
 
     async fn pause(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
