@@ -95,10 +95,10 @@ fn failures_leave_no_trace_and_no_open_transaction(it: &Ledger) {
     it.handle(&scripted("bad", "", "skip"));
 
     let mut dead_letters = it.dead_letters();
-    dead_letters.sort_by_key(|letter| number(&letter["event"]["offset"]));
+    dead_letters.sort_by_key(|dead_letter| number(&dead_letter["event"]["offset"]));
     assert_eq!(dead_letters.len(), cases.len());
-    for (letter, (_, error)) in dead_letters.iter().zip(&cases) {
-        assert_contains(letter["message"].as_str().unwrap(), error);
+    for (dead_letter, (_, error)) in dead_letters.iter().zip(&cases) {
+        assert_contains(dead_letter["message"].as_str().unwrap(), error);
     }
     let n_good = cases.len() as i64;
     assert_eq!([it.traces("bad"), it.traces("good")], [[0, 0], [n_good, n_good]]);
