@@ -37,7 +37,7 @@ fn an_order_a_price_and_a_tick_reach_the_partner() {
     let processes = cluster.up("-o json").json();
     let url = |name: &str, path: &str| {
         let process = processes.as_array().unwrap().iter().find(|it| it["instance"] == name);
-        format!("{}{path}", process.unwrap()["url"].as_str().unwrap())
+        format!("{}{path}", process.unwrap()["url"].as_str().unwrap().replace("tcp:", "http:"))
     };
 
     // The customer repeats the order until it is shipped, which must take its stock only once.
