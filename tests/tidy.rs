@@ -773,6 +773,7 @@ fn full_key(table: &str, key: &str) -> String {
 
 fn toml_keys(text: &str) -> BTreeSet<String> {
     let (mut keys, mut table, mut is_example) = (BTreeSet::new(), "", false);
+    let mut has_free_keys = false;
     for line in text.lines() {
         // The settings of a bridge are in comments, below the name of an example.
         is_example |= line.starts_with("# [");
@@ -784,7 +785,10 @@ fn toml_keys(text: &str) -> BTreeSet<String> {
             // A further table is a setting, after the name of a bridge.
             let name = parts.nth(usize::from(table != "broker"));
             keys.extend(name.map(|key| format!("{table}.{key}")));
-        } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key)) {
+            has_free_keys = name.is_some();
+        } else if let Some((key, _)) = line.split_once(" = ").filter(|(key, _)| is_key(key))
+            && !has_free_keys
+        {
             keys.insert(full_key(table, key));
         }
     }
