@@ -12,8 +12,8 @@ use tidings_types::limits::{
     ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
     CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX,
     INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT,
-    PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX, TICK_EVENT_BYTES_MAX,
-    TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
+    PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX,
+    TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
@@ -58,6 +58,7 @@ const _: () = assert!(
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
+        + SOURCES_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + SCHEDULES_MAX
             * (2 * FIELDS_BYTES + NAME_BYTES_MAX + 2 * TIMING_BYTES_MAX + TICK_EVENT_BYTES_MAX)
         + LOSSES_MAX * (FIELDS_BYTES + 2 * NAME_BYTES_MAX + ID_BYTES_MAX)
@@ -192,8 +193,8 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 242]);
-        assert_eq!(sample().digest(), 0x778fa068bd166fa1);
+        assert_eq!(StateMachine::new().encode(), [0; 266]);
+        assert_eq!(sample().digest(), 0x0647a210c2ceb5c1);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
