@@ -199,3 +199,19 @@ fn the_relay_leaves_a_half_restored_dump_alone() {
     shop.assert_published([1]);
     wait_for_problem(&shop.node, "shop", "trigger renumber");
 }
+
+/// A test node empties the tables, so it must not take a database that a real service or cluster uses.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_test_node_refuses_a_database_that_is_in_use() {
+    let postgres = Postgres::started();
+    for (sql, reason) in [
+        ("insert into tidings.inbox values ('mail', 't', '', '1')", "its inbox has rows"),
+        ("insert into tidings.relay (name) values ('shop')", "belongs to [outbox.shop]"),
+    ] {
+        postgres.session().run(sql);
+        let error = tidings("serve --test --outbox").arg(postgres.url()).error();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert_eq!(postgres.session().run("select id from tidings.inbox"), ["1"]);
+}

@@ -90,7 +90,14 @@ impl<'a> Relay<'a> {
         let batch = batch::build((self.outbox, self.node), self.published, &mut rows).await?;
         self.database.note_refusals(&rows).await?;
         let through = batch.through();
-        status.repeated(self.node.append_from_source(source, batch).await?);
+        let n_duplicates = self.node.append_from_source(source, batch).await?;
+        if 0 < n_duplicates {
+            warn!(
+                outbox = name,
+                n_duplicates, through, "rows repeat recent events, and are left out"
+            );
+        }
+        status.repeated(n_duplicates);
         self.published = through;
         self.set_lag(self.lag.saturating_sub(rows.len() as u64));
         let mut n_events = rows.len() as u64;

@@ -24,7 +24,7 @@ pub(super) struct TestOutbox {
 }
 
 impl TestOutbox {
-    /// Prepares a database for a new test. A database with another relay is refused, and stays as it is.
+    /// Prepares a database for a new test. A database that a real cluster uses is refused, and stays as it is.
     pub(super) async fn open(url: &str) -> Result<Self, CliError> {
         let refused = |reason: String| CliError::Usage {
             what: format!("--outbox: {reason}"),
@@ -34,9 +34,14 @@ impl TestOutbox {
         let outbox =
             Self { source: format!("outbox.{OUTBOX_NAME}"), connector, client: Mutex::default() };
         let relay = outbox.query("select name from tidings.relay").await.map_err(refused)?;
+        let handled =
+            outbox.query("select id from tidings.inbox limit 1").await.map_err(refused)?;
         // With this row, handlers can emit before the relay has connected.
         let claim = format!("insert into tidings.relay (name) values ('{OUTBOX_NAME}')");
         let preparation = match relay.as_deref() {
+            None if handled.is_some() => {
+                return Err(refused("its inbox has rows that no test has written".to_owned()));
+            }
             None => claim.as_str(),
             Some(OUTBOX_NAME) => FORGET_EARLIER_TESTS,
             Some(other) => {
