@@ -215,3 +215,23 @@ fn a_test_node_refuses_a_database_that_is_in_use() {
     }
     assert_eq!(postgres.session().run("select id from tidings.inbox"), ["1"]);
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_refused_row_and_a_removed_relay_stay_problems_until_they_are_dealt_with() {
+    let mut shop = Shop::started();
+    shop.sql(INSERT_REFUSED);
+    wait_for_events(&shop.node, REFUSED, 1);
+    shop.restart_node();
+    wait_for_problem(&shop.node, "shop", "has refused 1 row");
+    shop.sql("delete from tidings.outbox_log");
+    becomes(PATIENCE, Vec::new(), || problems_of(&shop.node, "shop"));
+
+    let is_unread = |node: &Node| node.text("/v1/status").contains("No node reads the source");
+    assert!(!is_unread(&shop.node));
+    shop.node.folder.write("tidings.toml", "");
+    shop.restart_node();
+    becomes(PATIENCE, true, || is_unread(&shop.node));
+    eventually(PATIENCE, || shop.node.command("group rm bridge.shop").try_text());
+    becomes(PATIENCE, false, || is_unread(&shop.node));
+}

@@ -180,3 +180,20 @@ fn rows_wait_in_the_database_while_the_disk_of_the_node_is_full() {
     disk.free();
     shop.assert_published(1..=2_500);
 }
+
+/// The rows have the headers that the inbox of `echo` gives to the events of a cycle.
+#[test]
+#[ignore = "slow"]
+fn a_cycle_through_an_outbox_is_a_problem() {
+    let shop = Shop::started();
+    shop.sql(&insert(1));
+    shop.assert_published([1]);
+    shop.node.post("/v1/groups/echo/lease", r#"{"topics": ["t"], "wait_ms": 0}"#);
+    becomes(PATIENCE, true, || {
+        shop.sql(
+            r#"insert into tidings.outbox (topic, type, data, headers)
+               values ('t', 'a.v1', '0', '{"source": "echo", "causationid": "1", "causationrounds": "1:9"}')"#,
+        );
+        shop.node.text("/v1/status").contains("echo is in a cycle of events")
+    });
+}

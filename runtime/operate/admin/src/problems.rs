@@ -11,7 +11,7 @@ use std::fmt;
 use tidings_api::{
     BacklogInfo, BridgeInfo, GroupInfo, InstanceInfo, InstanceState, NodeInfo, ProblemInfo,
 };
-use tidings_node::shared::bridge_status::bridge_group;
+use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
@@ -308,11 +308,42 @@ fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridge
     }
 }
 
+fn is_outbox(bridge: &BridgeInfo) -> bool {
+    bridge.url.starts_with("postgres:")
+}
+
+/// Outboxes and inbound bridges whose settings are gone. No lag shows that, because their events wait elsewhere.
+pub(crate) fn unread_sources(
+    (leader, of_leader): (&str, &[BridgeInfo]),
+    groups: &[GroupInfo],
+    bridges: &[BridgeInfo],
+) -> Vec<ProblemInfo> {
+    let unread = |group: &GroupInfo| {
+        let name = bridge_name(&group.name).filter(|name| !name.contains('.'))?;
+        // Any node can read from a broker, but only the leader relays an outbox.
+        let mut readers = bridges.iter().filter(|it| !is_outbox(it)).chain(of_leader);
+        let is_read = readers.any(|it| it.name == name);
+        (!is_read).then(|| ProblemInfo {
+            detail: format!(
+                "The leader {leader} has no [outbox.{name}] or [bridge.{name}] in its settings, so events wait at their \
+                 source. Give every node that table. If it is no longer needed, run `tidings group rm {}`.",
+                group.name
+            ),
+            service: Some(group.name.clone()),
+            group: Some(group.name.clone()),
+            command: "tidings bridge ls".to_owned(),
+            ..problem(2, "not_running", format!("No node reads the source of {}", group.name))
+        })
+    };
+    let inbound = groups.iter().filter(|it| it.subscriptions.is_empty() && it.patterns.is_empty());
+    inbound.filter_map(unread).collect()
+}
+
 /// Messages that a bridge could not copy, and the risks that it has found.
 fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     let BridgeInfo { name, direction, refused, warnings, recent_loss, .. } = bridge;
     let group = bridge_group(name);
-    let (one, many, origin) = match bridge.url.starts_with("postgres:") {
+    let (one, many, origin) = match is_outbox(bridge) {
         true => ("row", "rows", "database"),
         false => ("message", "messages", "broker"),
     };
@@ -339,7 +370,9 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
             false => format!("in the topic {group}.refused"),
         };
         let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
-        notes.push(note("refused_messages", title, &detail));
+        // The service that has committed a row counts on its event. The problem ends when the row is dealt with.
+        let severity = if is_outbox(bridge) { 2 } else { 1 };
+        notes.push(ProblemInfo { severity, ..note("refused_messages", title, &detail) });
     }
     notes
 }

@@ -9,6 +9,7 @@ use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_core::{Note, Notice, PauseReason};
 use tidings_node::telemetry::observer::{IncidentKind, Observer};
 use tidings_types::effect::Effect;
+use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, WorkerId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::seam::Clock;
@@ -61,6 +62,10 @@ impl Observer for Recorder {
             }
             _ => {}
         }
+    }
+
+    fn relayed(&self, group: GroupId, event: &NewEvent<'_>, now: Duration) {
+        lock(&self.deliveries).of(group).cycles.note(event, now);
     }
 
     fn incident(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {

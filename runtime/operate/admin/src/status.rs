@@ -25,7 +25,9 @@ use crate::lock::lock;
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
-use crate::problems::{disk, drop_explained, duplicates, problems, retention, sort};
+use crate::problems::{
+    disk, drop_explained, duplicates, problems, retention, sort, unread_sources,
+};
 use crate::question::Question;
 use crate::recorder::incidents::merge_incidents;
 use crate::view::{ClusterView, VIEW_TIMEOUT, role_text, space_text};
@@ -122,6 +124,9 @@ impl Admin {
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
         let mut problems = problems(&nodes, &instances, &groups, &bridges);
+        if let Some(leader) = view.bridges_of_leader() {
+            problems.extend(unread_sources(leader, &groups, &bridges));
+        }
         problems.extend(self.retention_problems(&groups).await?);
         problems.extend(loss_problems(&self.losses().await?, self.node.cluster_ms()));
         drop_explained(&mut problems);

@@ -134,6 +134,13 @@ impl ClusterView {
         })
     }
 
+    /// The name of the leader, and the bridges that it runs.
+    pub(crate) fn bridges_of_leader(&self) -> Option<(&str, &[BridgeInfo])> {
+        let leader =
+            self.nodes.iter().find(|it| it.node.state == "up" && it.node.role == "leader")?;
+        Some((&leader.node.name, &leader.bridges))
+    }
+
     fn leader(&self) -> Option<&LocalView> {
         self.nodes.iter().find(|view| view.leads())
     }

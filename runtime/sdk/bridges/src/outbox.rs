@@ -72,6 +72,8 @@ async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
             () = Box::pin(relay_for_ever(outbox, node)) => {}
         }
         outbox.status.stand_by(wall_ms());
+        // The next relay counts these rows again, and the counts of all nodes are added.
+        outbox.status.set_refused(0);
     }
 }
 

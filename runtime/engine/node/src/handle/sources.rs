@@ -13,6 +13,7 @@ use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_BYTES_MAX;
+use tidings_types::name::{GroupName, TopicName};
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
@@ -89,6 +90,15 @@ impl NodeHandle {
         self.catch_up().await?;
         let source = source.to_owned();
         Ok(self.read_state(move |state| state.source_position(&source)).await?)
+    }
+
+    /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.
+    pub fn note_relayed(&self, emitter: &GroupName, topic: &TopicName, events: &[NewEvent<'_>]) {
+        let known = self.shared.groups.id_of(emitter).zip(self.publisher.known_topic(topic));
+        let Some((group, topic)) = known else { return };
+        self.publisher.add_publisher(topic, emitter.as_str());
+        let now = self.now();
+        events.iter().for_each(|event| self.shared.observer.relayed(group, event, now));
     }
 
     /// Stores all events of a batch and its last position, or nothing. Returns the number of duplicates among them.

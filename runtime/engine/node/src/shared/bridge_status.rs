@@ -146,6 +146,11 @@ impl BridgeStatus {
         self.lock().info.refused += 1;
     }
 
+    /// Replaces that count, for a source that keeps its refused messages until an operator deals with them.
+    pub fn set_refused(&self, n_messages: u64) {
+        self.lock().info.refused = n_messages;
+    }
+
     /// Sets the number of messages to copy, as the broker reports it. `None` if another node copies
     /// them.
     pub fn set_lag(&self, n_messages: Option<u64>) {

@@ -49,6 +49,11 @@ impl GroupTable {
         self.names.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
+    pub(crate) fn id_of(&self, name: &GroupName) -> Option<GroupId> {
+        let names = self.names.read().unwrap_or_else(PoisonError::into_inner);
+        names.iter().find_map(|(&group, known)| (known == name).then_some(group))
+    }
+
     /// The group's name, or its id if the name is unknown.
     pub(crate) fn name_of(&self, group: GroupId) -> String {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);

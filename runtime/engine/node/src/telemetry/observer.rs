@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use tidings_core::Note;
+use tidings_types::event::NewEvent;
 use tidings_types::id::GroupId;
 use tidings_types::seam::Clock;
 
@@ -14,6 +15,9 @@ pub trait Observer: Debug + Send + Sync {
     /// The process has changed its role, applied log entries, or learned how deliveries have ended.
     /// `group_text` gives the name of a group.
     fn note(&self, _note: &Note, _clock: &dyn Clock, _group_text: &dyn Fn(GroupId) -> String) {}
+
+    /// An event is stored that a handler of this group has emitted through an outbox. The time is monotonic.
+    fn relayed(&self, _group: GroupId, _event: &NewEvent<'_>, _now: Duration) {}
 
     /// An incident has happened at this wall time, in milliseconds since 1970.
     fn incident(&self, _at_ms: u64, _kind: IncidentKind, _group: Option<&str>, _message: &str) {}

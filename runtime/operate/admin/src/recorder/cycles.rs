@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
-use tidings_types::layout::records::{Event, Records};
+use tidings_types::event::NewEvent;
+use tidings_types::layout::headers;
+use tidings_types::layout::records::Records;
 use tidings_types::rounds::{ROUNDS, n_rounds};
 
 /// It is low, because a cycle that multiplies its events needs ever more time for each round.
@@ -44,7 +46,7 @@ impl Cycles {
                 let sections = sections.iter().cloned().flat_map(Records::parse);
                 sections
                     .flat_map(|it| it.events().flatten())
-                    .for_each(|event| self.note(&event, now));
+                    .for_each(|event| self.note(&event.as_new(), now));
             }
         }
     }
@@ -55,8 +57,9 @@ impl Cycles {
         self.longest.clone().filter(|_| lasts)
     }
 
-    fn note(&mut self, event: &Event, now: Duration) {
-        let n_rounds = event.header(ROUNDS).map_or(0, n_rounds);
+    pub(crate) fn note(&mut self, event: &NewEvent<'_>, now: Duration) {
+        let headers = headers::parse(event.headers).unwrap_or_default();
+        let n_rounds = headers.iter().find(|it| it.0 == ROUNDS).map_or(0, |it| n_rounds(it.1));
         if n_rounds < ROUNDS_MIN {
             return;
         }
@@ -66,8 +69,8 @@ impl Cycles {
         self.last_seen = now;
         let is_longer = self.longest.as_ref().is_none_or(|longest| longest.n_rounds < n_rounds);
         if is_longer || self.longest_seen + DURATION_MIN <= now {
-            let (id, kind) = (event.id().to_owned(), event.kind().to_owned());
-            let key = String::from_utf8_lossy(event.key()).into_owned();
+            let (id, kind) = (event.id.to_owned(), event.kind.to_owned());
+            let key = String::from_utf8_lossy(event.key).into_owned();
             (self.longest, self.longest_seen) = (Some(Cycle { id, kind, key, n_rounds }), now);
         }
     }

@@ -35,7 +35,7 @@ pub(super) async fn build(
                 kind: REFUSED_KIND,
                 key: b"",
                 time_ms: node.wall_ms(),
-                headers: b"",
+                headers: &row.report_headers(),
                 payload: report.as_bytes(),
             };
             let destination = Destination { topic, is_scheduled: false };

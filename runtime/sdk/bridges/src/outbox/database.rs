@@ -123,6 +123,12 @@ impl<'a> Database<'a> {
         self.count(published, COUNTED_MAX).await
     }
 
+    /// The refused rows that nobody has deleted or published again, as far as they are counted.
+    pub(super) async fn n_refused(&self) -> Result<u64> {
+        let refused = "select from tidings.outbox_log where refusal is not null";
+        self.number(&format!("select count(*) from ({refused} limit {COUNTED_MAX}) refused")).await
+    }
+
     async fn count(&self, published: u64, limit: u64) -> Result<u64> {
         let sql = format!(
             "select count(*) from (

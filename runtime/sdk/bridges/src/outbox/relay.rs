@@ -1,10 +1,12 @@
 //! The rounds of a relay on one connection: collect, read, publish, and at times count and clean up.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use tidings_api::time_text;
 use tidings_node::handle::NodeHandle;
+use tidings_types::layout::headers;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -107,8 +109,23 @@ impl<'a> Relay<'a> {
             status.refused();
             n_events -= 1;
         }
+        self.note_emitters(&rows);
         status.copied(n_events, (Some(position_text(through)), None), wall_ms());
         Ok(rows.len())
+    }
+
+    /// Lets the map and the search for cycles treat these events like the events that handlers emit with their acks.
+    fn note_emitters(&self, rows: &[Row]) {
+        let mut emitted = BTreeMap::<_, Vec<_>>::new();
+        for row in rows.iter().filter(|row| row.refusal.is_none()) {
+            if let Some(group) = headers::emitter(&row.headers()) {
+                emitted.entry((group, &row.topic)).or_default().push(row.event());
+            }
+        }
+        for ((group, topic), events) in emitted {
+            let topic = self.outbox.topic(topic).expect("its rows are published");
+            self.node.note_relayed(&group, &topic, &events);
+        }
     }
 
     /// The cluster is new, or comes from an old backup. A report in the topic for refused rows outlasts the problem.
@@ -139,12 +156,13 @@ impl<'a> Relay<'a> {
         self.outbox.status.set_lag(Some(n_rows));
     }
 
-    /// Takes one step after each round, until nothing is left to delete.
+    /// Takes one step after each round, until nothing is left to delete. Then it counts the refused rows that stay.
     async fn clean_up(&mut self) -> Result<(), Failure> {
         if self.clean_at <= Instant::now() {
             let log_has_more = self.database.clean_log(self.published).await?;
             let inbox_has_more = self.database.clean_inbox().await?;
             if !log_has_more && !inbox_has_more {
+                self.outbox.status.set_refused(self.database.n_refused().await?);
                 self.clean_at = Instant::now() + CLEAN_INTERVAL;
             }
         }

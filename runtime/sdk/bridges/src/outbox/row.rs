@@ -12,6 +12,8 @@ use tidings_types::limits::EVENT_BYTES_MAX;
 
 use crate::refusal;
 
+const CHAIN_HEADERS: [&str; 3] = [headers::CAUSE, headers::SOURCE, "correlationid"];
+
 /// The columns of `tidings.outbox_log`, unchecked. They may be cut if the row is larger than an event.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Columns<'a> {
@@ -73,6 +75,16 @@ impl Row {
 
     pub(super) fn event(&self) -> NewEvent<'_> {
         self.fields.as_new(0)
+    }
+
+    pub(super) fn headers(&self) -> Vec<(&str, &str)> {
+        headers::parse(&self.fields.headers).unwrap_or_default()
+    }
+
+    /// The headers that put the report about this row into the chain of the row's cause.
+    pub(super) fn report_headers(&self) -> Vec<u8> {
+        let of_chain = self.headers().into_iter().filter(|it| CHAIN_HEADERS.contains(&it.0));
+        headers::encode(of_chain).unwrap_or_default()
     }
 
     /// The payload of the report about this row, if it is refused.

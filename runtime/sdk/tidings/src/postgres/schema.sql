@@ -50,6 +50,8 @@ create table if not exists tidings.outbox_log (
     like tidings.outbox
 );
 
+create index if not exists outbox_log_refused on tidings.outbox_log (position) where refusal is not null;
+
 -- It has one row, once a relay has connected.
 create table if not exists tidings.relay (
     is_only_row boolean primary key default true check (is_only_row),
