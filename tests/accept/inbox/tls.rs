@@ -69,6 +69,31 @@ fn a_wrong_authority_or_name_is_refused_as_by_libpq() {
     assert_connects(&format!("{}?sslmode=require", plain.url()), Err("does not support TLS"));
 }
 
+/// OpenSSL 3.0 signs a request without extensions as X.509 version 1, which rustls 0.23 does not parse.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_certificate_without_extensions_encrypts_as_with_libpq() {
+    let mut postgres = Postgres::with_tls();
+    postgres.crash();
+    for arguments in [
+        "req -new -key server.key -subj /CN=localhost -out server.csr",
+        "x509 -req -in server.csr -signkey server.key -out server.crt",
+    ] {
+        let mut openssl = tool("openssl", ".ci/install-tools");
+        openssl.args(arguments.split(' ')).current_dir(postgres.folder.path()).text();
+    }
+    postgres.start();
+    assert_connects(&format!("{}?sslmode=prefer", postgres.url()), Ok(true));
+    let verified = format!(
+        "{}?sslmode=verify-ca&sslrootcert={}",
+        postgres.url(),
+        postgres.ca_file().display()
+    );
+    assert_connects(&verified, Err("invalid peer certificate"));
+    let of_sqlalchemy = postgres.url().replace("postgres://", "postgresql+psycopg://");
+    RUNTIME.block_on(Connector::new(&of_sqlalchemy).unwrap().connect()).unwrap();
+}
+
 /// The path of a self-signed certificate for the role `postgres`, and its key.
 fn client_certificate(folder: &Folder) -> (String, KeyPair) {
     let (mut client, key) = (CertificateParams::default(), KeyPair::generate().unwrap());

@@ -48,7 +48,10 @@ impl Connector {
     }
 
     fn parse(url: &str) -> Result<Self, String> {
-        if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
+        // SQLAlchemy adds its driver to the scheme, as in `postgresql+psycopg`.
+        let (scheme, rest) = url.split_once("://").unwrap_or_default();
+        let url = format!("postgres://{rest}");
+        if !matches!(scheme.split('+').next(), Some("postgres" | "postgresql")) {
             return Err("it must have the form postgres://user:password@host:5432/database".into());
         }
         // A password may have a question mark.

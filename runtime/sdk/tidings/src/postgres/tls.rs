@@ -155,11 +155,11 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let certificate = ParsedCertificate::try_from(certificate)?;
-        if let Some(roots) = &self.roots {
-            let algorithms = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&certificate, roots, chain, now, algorithms)?;
-        }
+        // Only `prefer` and `require` can lack authorities. They encrypt, but authenticate nobody.
+        let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
+        let (certificate, algorithms) =
+            (ParsedCertificate::try_from(certificate)?, self.algorithms.all);
+        verify_server_cert_signed_by_trust_anchor(&certificate, roots, chain, now, algorithms)?;
         if self.is_name_checked {
             verify_server_name(&certificate, name)?;
         }
@@ -181,7 +181,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        // The parser of rustls refuses X.509 version 1, which the commands in PostgreSQL's manual can make.
+        let parsed = x509_parser::parse_x509_certificate(certificate);
+        let (_, parsed) = parsed.map_err(|_| rustls::CertificateError::BadEncoding)?;
+        let key = parsed.public_key().raw.into();
+        crypto::verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -114,6 +114,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 )]);
             } else {
                 output.hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
+                output.hint(
+                    "in Python and TypeScript, TIDINGS_CLIENT__SERVER=URL replaces TIDINGS_CONNECT",
+                );
                 output.next(&["tidings instance ls"]);
             }
         }
