@@ -188,7 +188,9 @@ fn a_cycle_through_an_outbox_is_a_problem() {
     let shop = Shop::started();
     shop.sql(&insert(1));
     shop.assert_published([1]);
-    shop.node.post("/v1/groups/echo/lease", r#"{"topics": ["t"], "wait_ms": 0}"#);
+    shop.node
+        .post("/v1/groups/echo/lease", "application/json", r#"{"topics": ["t"], "wait_ms": 0}"#)
+        .unwrap();
     becomes(PATIENCE, true, || {
         shop.sql(
             r#"insert into tidings.outbox (topic, type, data, headers)
