@@ -326,7 +326,7 @@ pub(crate) fn unread_sources(
         (!is_read).then(|| ProblemInfo {
             detail: format!(
                 "The leader {leader} has no [outbox.{name}] or [bridge.{name}] in its settings, so events wait at their \
-                 source. Give every node that table. If it is no longer needed, run `tidings group rm {}`.",
+                 source. Give every node that table. If it is not needed, see `tidings group rm {} --dry-run`.",
                 group.name
             ),
             service: Some(group.name.clone()),

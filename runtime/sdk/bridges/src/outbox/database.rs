@@ -42,8 +42,8 @@ pub(super) enum DatabaseError {
     #[error("{}{}", describe(.0), remedy(.0))]
     Request(#[from] tokio_postgres::Error),
     #[error(
-        "the database belongs to [outbox.{0}], and another name would publish its rows again. Use that name. Only if \
-         this database is a copy for a new purpose, run: truncate tidings.relay, tidings.outbox_log"
+        "the database belongs to [outbox.{0}], and another name would publish its rows again. Use that name. If \
+         this database is a copy for a new purpose, see docs/outbox.md"
     )]
     OtherRelay(String),
     #[error(
