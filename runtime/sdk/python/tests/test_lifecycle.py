@@ -88,6 +88,12 @@ async def test_a_slow_event_holds_up_no_other_and_ends_with_its_lease(
     await node.publish_all(Add(key=str(n), by=n) for n in range(600))
     await until(lambda: len(handled) == 599)
     assert not cancelled.is_set()
+    # Operators know a service from the periodic report of its instance, which events can overtake.
+    async with asyncio.timeout(20):
+        while True:
+            if any(it["state"] == "ready" for it in await operate(node, "GET", "/v1/instances")):
+                break
+            await asyncio.sleep(0.01)
     await operate(node, "POST", "/v1/services/worker/restart", {})
     await asyncio.wait_for(cancelled.wait(), 20)
     await until(lambda: len(handled) == 600)
