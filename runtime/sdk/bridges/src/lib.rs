@@ -114,19 +114,20 @@ fn with_broker(node: Node, config: BrokerConfig) -> Result<Node> {
         },
         scheme => {
             let _ = node;
-            Err(Error::Broker { reason: missing_feature(scheme) })
+            Err(Error::Broker { reason: missing_client(scheme) })
         }
     }
 }
 
-fn missing_feature(scheme: &str) -> String {
-    let feature = match scheme {
+fn missing_client(scheme: &str) -> String {
+    missing_feature(match scheme {
         "kafka" => "kafka",
         "amqp" | "amqps" => "rabbitmq",
-        "postgres" => "postgres",
-        "https" => "webhooks",
         _ => "nats",
-    };
+    })
+}
+
+fn missing_feature(feature: &str) -> String {
     format!("this program was built without the feature {feature:?}")
 }
 
@@ -147,7 +148,7 @@ fn webhook_spec(name: &str, config: &WebhookConfig) -> Result<ServiceSpec> {
     #[cfg(not(feature = "webhooks"))]
     let spec = {
         let _ = config;
-        Err(missing_feature("https"))
+        Err(missing_feature("webhooks"))
     };
     spec.map_err(|reason| Error::Bridge { table: format!("webhook.{name}"), reason })
 }
@@ -167,7 +168,7 @@ fn spec(name: String, config: BridgeConfig) -> Result<ServiceSpec> {
             Ok(bridge_service::<rabbitmq::RabbitReader, rabbitmq::RabbitWriter>(name, config))
         }
         scheme => {
-            Err(Error::Bridge { table: format!("bridge.{name}"), reason: missing_feature(scheme) })
+            Err(Error::Bridge { table: format!("bridge.{name}"), reason: missing_client(scheme) })
         }
     }
 }

@@ -20,14 +20,13 @@ mod batch;
 
 mod relay;
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_config::config::OutboxConfig;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
-use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
+use tidings_node::service::{BoxFuture, ServiceEnv, ServiceSpec, TaskSpec};
 use tokio::time::sleep;
 
 use crate::backoff::{Backoff, wall_ms};
@@ -50,7 +49,7 @@ pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, Stri
             take_turns(&outbox, &node).await;
             Ok(())
         };
-        Box::pin(relaying) as Pin<Box<dyn Future<Output = _> + Send>>
+        Box::pin(relaying) as BoxFuture<'static, _>
     });
     let task = TaskSpec { name: "relay", restart: Restart::Permanent, run };
     Ok(ServiceSpec { bridge: Some(status), ..ServiceSpec::of_task(group, task) })

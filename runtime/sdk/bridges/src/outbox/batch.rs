@@ -101,7 +101,7 @@ async fn find_topic(
     }
 }
 
-/// A lack of space ends some day, so these rows are not refused: they wait in the database, in order.
+/// A lack of space is temporary, so these rows are not refused: they wait in the database, in order.
 fn check_room(
     node: &NodeHandle,
     (topic, name): (TopicId, &str),

@@ -32,7 +32,7 @@ pub(super) struct Relay<'a> {
     database: Database<'a>,
     /// The position in `tidings.outbox_log` up to which the cluster has all rows.
     published: u64,
-    /// An estimate of the rows after it.
+    /// An estimate of the rows after that position.
     lag: u64,
     count_at: Instant,
     clean_at: Instant,
