@@ -9,7 +9,8 @@ use tidings_admin::handler_journal::now_us;
 use tidings_benches::Result;
 use tokio::time::sleep;
 
-use crate::client::{self, Load, Meter, OUTSTANDING_MAX, PAYLOAD_BYTES};
+use crate::client::{self, Load, Meter, OUTSTANDING_MAX};
+use crate::orders::Orders;
 
 pub(crate) const STREAM: &str = "bench";
 /// A new cluster needs seconds to elect its leader, and a moment until every server knows of a stream.
@@ -42,10 +43,10 @@ pub(crate) async fn retry<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> 
 pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
     let context = connect(servers).await?;
     retry(async || Ok(context.get_stream(STREAM).await?)).await?;
+    let orders = Orders::generate();
     let submit = async |number: u32| {
-        let mut payload = now_us().to_le_bytes().to_vec();
-        payload.resize(PAYLOAD_BYTES - size_of::<u32>(), b'x');
-        payload.extend((number % load.n_keys).to_le_bytes());
+        let (sent_us, key) = (now_us().to_le_bytes(), load.key_of(number).to_le_bytes());
+        let payload = [&sent_us[..], orders.get(number).get().as_bytes(), &key].concat();
         let ack = context.publish(STREAM, payload.into()).await?;
         Ok(async { Ok(ack.await.map(drop)?) })
     };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::value::RawValue;
 use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_admin::NodeInternals;
@@ -15,19 +16,18 @@ use tidings_types::layout::command::{Command, CredentialChange};
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tokio::time::sleep;
 
-use crate::client::{self, Load, Meter, PAYLOAD_BYTES, next_question};
+use crate::client::{self, Load, Meter, next_question};
+use crate::orders::Orders;
 
 const GROUPS: [&str; 12] =
     ["g0", "g1", "g2", "g3", "g4", "g5", "g6", "g7", "g8", "g9", "g10", "g11"];
-/// The JSON of an event without its padding.
-const FIELDS_BYTES: usize = 53;
 
 #[derive(Event, Serialize, Deserialize)]
 #[event(topic = "bench", type = "bench.sent.v1", key = key)]
 struct Sent {
     key: u32,
     sent_us: u64,
-    padding: String,
+    order: Box<RawValue>,
 }
 
 struct Sink<const IDX: usize>(Arc<Meter>);
@@ -66,6 +66,37 @@ impl Stateful for Counter {
 impl Counter {
     async fn sent(&mut self, n_events: &mut u64, event: Sent, _: &mut Cx) -> Handled {
         *n_events += 1;
+        self.0.received(event.sent_us);
+        Ok(())
+    }
+}
+
+/// Keeps three orders for each key, which make a row of about 1 KiB.
+struct Customers(Arc<Meter>, Arc<Orders>);
+
+impl Service for Customers {
+    const GROUP: &'static str = Sink::<0>::GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::sent)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Customer {
+    changed_us: u64,
+    orders: Vec<Box<RawValue>>,
+}
+
+impl Stateful for Customers {
+    type State = Customer;
+}
+
+impl Customers {
+    async fn sent(&mut self, customer: &mut Customer, event: Sent, _: &mut Cx) -> Handled {
+        let earlier = |age: u32| self.1.get(2 * event.key + age).to_owned();
+        customer.orders = vec![earlier(1), earlier(0), event.order];
+        customer.changed_us = event.sent_us;
         self.0.received(event.sent_us);
         Ok(())
     }
@@ -127,12 +158,10 @@ async fn start_when_ready(node: Node) -> Result<Running> {
 
 pub(crate) async fn publish(load: Load) -> Result<()> {
     let instance = start_when_ready(Node::from_env()?).await?;
-    let publisher = instance.publisher();
+    let (publisher, orders) = (instance.publisher(), Orders::generate());
     let submit = async |number| {
-        let padding = "x".repeat(PAYLOAD_BYTES - FIELDS_BYTES);
-        let receipt = publisher
-            .submit(&Sent { key: number % load.n_keys, sent_us: now_us(), padding })
-            .await?;
+        let (key, order) = (load.key_of(number), orders.get(number).to_owned());
+        let receipt = publisher.submit(&Sent { key, sent_us: now_us(), order }).await?;
         Ok(async { Ok(receipt.await.map(drop)?) })
     };
     client::publish(load, submit).await
@@ -140,10 +169,13 @@ pub(crate) async fn publish(load: Load) -> Result<()> {
 
 pub(crate) async fn count(n_events: usize) -> Result<()> {
     let meter = Arc::new(Meter::new(n_events));
-    let node = Node::from_env()?.service(move || Counter(Arc::clone(&meter)));
-    let _instance = start_when_ready(node).await?;
-    println!("ready");
-    next_question().await.map(drop)
+    serve(Node::from_env()?.service(move || Counter(Arc::clone(&meter)))).await
+}
+
+pub(crate) async fn keep_orders(n_events: usize) -> Result<()> {
+    let (meter, orders) = (Arc::new(Meter::new(n_events)), Arc::new(Orders::generate()));
+    let customers = move || Customers(Arc::clone(&meter), Arc::clone(&orders));
+    serve(Node::from_env()?.service(customers)).await
 }
 
 pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {
@@ -156,7 +188,11 @@ pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {
             }
         };
     }
-    let _instance = start_when_ready(with_sink!(0 1 2 3 4 5 6 7 8 9 10 11)).await?;
+    serve(with_sink!(0 1 2 3 4 5 6 7 8 9 10 11)).await
+}
+
+async fn serve(node: Node) -> Result<()> {
+    let _instance = start_when_ready(node).await?;
     println!("ready");
     next_question().await.map(drop)
 }

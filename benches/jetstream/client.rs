@@ -11,12 +11,10 @@ use tidings_benches::Result;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
-pub(crate) const PAYLOAD_BYTES: usize = 256;
 pub(crate) const OUTSTANDING_MAX: usize = 1_000;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Load {
-    /// The keys take turns.
     pub(crate) n_keys: u32,
     pub(crate) n_events: u32,
     /// `None`: as fast as acknowledgements come.
@@ -24,6 +22,11 @@ pub(crate) struct Load {
 }
 
 impl Load {
+    /// The keys take turns, in a scattered order: the factor is a prime number.
+    pub(crate) fn key_of(self, number: u32) -> u32 {
+        (u64::from(number) * 2_654_435_761 % u64::from(self.n_keys)) as u32
+    }
+
     /// Events per second, if all events took from the first to the second of these times.
     pub(crate) fn rate_between(self, began_us: u64, ended_us: u64) -> f64 {
         f64::from(self.n_events) * 1e6 / (ended_us - began_us) as f64

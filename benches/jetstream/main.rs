@@ -16,16 +16,19 @@ mod at_nats;
 mod at_tidings;
 mod client;
 mod nats_counter;
+mod orders;
 mod process;
 mod servers;
 
 use std::thread::sleep;
 use std::time::Duration;
 
+use mimalloc::MiMalloc;
 use tidings_admin::handler_journal::now_us;
 use tidings_benches::{Result, cpu_time, resident_mib};
 
 use crate::client::Load;
+use crate::orders::Orders;
 use crate::process::{Line, first_line_of_any};
 use crate::servers::{Servers, System};
 
@@ -39,6 +42,10 @@ const N_SERVICES: usize = 12;
 const N_INSTANCES: usize = 10;
 const IDLE_FOR: Duration = Duration::from_secs(10);
 
+/// As in the `tidings` binary. The clients of both systems use it too.
+#[global_allocator]
+static ALLOCATOR: MiMalloc = MiMalloc;
+
 fn main() -> Result<()> {
     // Cargo adds `--bench`.
     let arguments: Vec<_> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
@@ -49,12 +56,18 @@ fn main() -> Result<()> {
         ["compare", n_nodes] => compare(n_nodes.parse()?),
         ["counter"] => counter(),
         ["fleet"] => fleet(),
+        ["orders", n] => {
+            let orders = Orders::generate();
+            (0..n.parse()?).for_each(|number| println!("{}", orders.get(number)));
+            Ok(())
+        }
         ["node"] => runtime()?.block_on(at_tidings::node()),
         ["tidings", "publish", load] => runtime()?.block_on(at_tidings::publish(load.parse()?)),
         ["tidings", "consume", group, n] => {
             runtime()?.block_on(at_tidings::consume(group.parse()?, n.parse()?))
         }
         ["tidings", "count", n] => runtime()?.block_on(at_tidings::count(n.parse()?)),
+        ["tidings", "keep-orders", n] => runtime()?.block_on(at_tidings::keep_orders(n.parse()?)),
         ["nats", servers, "count", load, has_cache] => {
             runtime()?.block_on(nats_counter::count(servers, load.parse()?, has_cache.parse()?))
         }
