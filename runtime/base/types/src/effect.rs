@@ -6,10 +6,12 @@
 mod refused;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::duplicate::Duplicate;
+use crate::erasure::Erasure;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
@@ -123,6 +125,8 @@ pub enum Effect {
     Write(StoreWrite),
     /// An event that a handler of the group has emitted to the topic is a duplicate, and was not stored.
     DuplicateEmitted { group: GroupId, topic: TopicId, event: Event },
+    /// Events were erased, so their copies in memory must go.
+    Erased(Arc<Erasure>),
 }
 
 /// The result of a producer's batch.
@@ -256,4 +260,6 @@ pub enum CommandReply {
     Scheduled(Vec<Duplicate>),
     /// The events of a source are stored, except for this number of duplicates.
     Appended { n_duplicates: u64 },
+    /// This entry has recorded the erasure.
+    Erased(LogIndex),
 }

@@ -44,6 +44,8 @@ pub mod store;
 
 pub mod layout;
 
+pub mod erasure;
+
 pub mod timer;
 
 pub mod derived_id;

@@ -41,6 +41,7 @@ mod driver_test;
 
 #[cfg(test)]
 mod dead_letters_test;
+mod erasure;
 mod event_history;
 mod event_types;
 mod group;
@@ -91,6 +92,7 @@ use crate::dispatcher::pending_proposals::PendingProposals;
 use crate::dispatcher::poison_turns::PoisonTurns;
 use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
 use crate::dispatcher::tracked_events::Stage;
+use crate::held_keys::HeldKeys;
 use crate::input::StateEdit;
 use crate::message::CommandFailure;
 use crate::session::{Resume, SessionId, ToMember};
@@ -111,6 +113,7 @@ pub struct Dispatcher {
     proposals: PendingProposals,
     batch_ids: BatchIds,
     poison_turns: PoisonTurns,
+    held_keys: HeldKeys,
     /// The nodes that were removed from the cluster, and so will never restart.
     removed_nodes: Vec<NodeId>,
     /// The memory that all groups share, and how much of it they use.
@@ -167,6 +170,7 @@ impl Dispatcher {
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
             poison_turns: PoisonTurns::default(),
+            held_keys: HeldKeys::default(),
             removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
             used: Budget::default(),
@@ -231,6 +235,7 @@ impl Dispatcher {
         self.sessions.clear();
         self.proposals.clear();
         self.poison_turns = PoisonTurns::default();
+        self.held_keys = HeldKeys::default();
         self.used = Budget::default();
         self.dirty.clear();
         self.wakes.clear();
@@ -461,7 +466,7 @@ impl Dispatcher {
                 subscribers.push(snapshot.group);
             }
         }
-        self.mark_dirty(snapshot.group);
+        self.mark_dirty(snapshot.group).scheduler.held_keys = self.held_keys.clone();
         self.with_group(snapshot.group, |group, step| group.apply_snapshot(snapshot, step));
     }
 
@@ -527,6 +532,7 @@ impl Dispatcher {
                 }
             }
             Effect::TopicRemoved { topic } => drop(self.subscribers.remove(topic)),
+            Effect::Erased(erasure) => self.forget_erased(&erasure.scope),
             Effect::GroupChanged(snapshot) => self.apply_snapshot(snapshot),
             Effect::SeekApplied(snapshot) => self.restart_group(snapshot),
             Effect::MembersChanged { group, .. }

@@ -1,8 +1,11 @@
 //! The inputs of a process.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use tidings_log::Persisted;
 use tidings_replica::MembershipChange;
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::row::Row;
@@ -69,6 +72,10 @@ pub enum Input<R> {
         /// `false` releases the group.
         is_on_hold: bool,
     },
+    /// Stops the delivery, the timers and the scheduled events of keys, until they are released or a new term starts.
+    HoldKeys(Arc<ErasureScope>),
+    /// Ends the [`Input::HoldKeys`] that had a clone of this [`Arc`].
+    ReleaseKeys(Arc<ErasureScope>),
     /// A link to another process is open. Any earlier link to the same node was closed first.
     LinkUp {
         peer: NodeId,

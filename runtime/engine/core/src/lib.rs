@@ -48,6 +48,8 @@ mod output;
 
 pub mod producer;
 
+mod held_keys;
+
 pub mod dispatcher;
 
 mod failure_detector;

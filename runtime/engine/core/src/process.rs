@@ -64,6 +64,7 @@ use tidings_replica::{
     Input as ReplicaInput, Output as ReplicaOutput, Proposal, ProposeRefused, Replica, StepTime,
 };
 use tidings_types::effect::{Effect, GroupSnapshot};
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, Incarnation, NodeId, Token};
 use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::entry::SectionKind;
@@ -191,6 +192,7 @@ enum Work {
         group: GroupId,
         is_on_hold: bool,
     },
+    ReleaseKeys(Arc<ErasureScope>),
     Throttle {
         group: GroupId,
         is_throttled: bool,
@@ -367,6 +369,12 @@ impl<R> Process<R> {
             Input::HoldDelivery { group, is_on_hold } => {
                 self.work.push_back(Work::HoldDelivery { group, is_on_hold });
             }
+            // A hold starts before any waiting work, and ends after the effects of its erasure.
+            Input::HoldKeys(scope) => {
+                self.dispatch(now, |it, now| it.hold_keys(now, &scope, true));
+                self.exchange_delivery_messages(now, out);
+            }
+            Input::ReleaseKeys(scope) => self.work.push_back(Work::ReleaseKeys(scope)),
             Input::LinkUp { peer, .. } if peer.is_instance() => self.instance_link_up(peer, out),
             Input::LinkUp { peer, version } => self.search.link_up(peer, version),
             Input::LinkDown(peer) => self.link_down(now, peer, false, out),

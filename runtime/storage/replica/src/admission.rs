@@ -99,6 +99,8 @@ fn need_of(command: &Command) -> Need {
         | Command::Unsubscribe { .. }
         | Command::Seek { .. }
         | Command::ResetState { .. }
+        | Command::SkipEvents { .. }
+        | Command::Erase { .. }
         | Command::DiscardDeadLetters { .. } => Need::Relief,
         _ => Need::Control,
     }

@@ -9,6 +9,8 @@ mod cron;
 
 mod dead_letters;
 
+mod erase;
+
 mod instances;
 
 mod keyed_state;

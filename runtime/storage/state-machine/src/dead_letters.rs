@@ -18,11 +18,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::effect::{FailureRecord, RedrivenEvent, Refused};
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailedAttempt, NextAttempt};
 use tidings_types::layout::dead_letter::{
     DeadLetterCount, DeadLetterRow, DeadLetterTotals, quota_bytes,
 };
+use tidings_types::layout::records::only_event;
 use tidings_types::limits::{
     GROUP_DEAD_LETTER_BYTES_DEFAULT, GROUP_REDRIVEN_BYTES_MAX, GROUP_REDRIVEN_EVENTS_MAX,
 };
@@ -202,6 +204,17 @@ impl DeadLetters {
     /// The payload of a redriven event that is not settled yet.
     pub(crate) fn redriven_records(&self, topic: TopicId, offset: Offset) -> Option<&Bytes> {
         self.redriven.get(&(topic, offset)).map(|redriving| &redriving.records)
+    }
+
+    /// The redriven events of these keys and topics.
+    pub(crate) fn redriven_in(
+        &self,
+        scope: &ErasureScope,
+    ) -> impl Iterator<Item = (TopicId, Offset)> {
+        self.redriven.iter().filter_map(move |(&(topic, offset), redriving)| {
+            let event = only_event(redriving.records.clone())?;
+            scope.contains(topic, &event).then_some((topic, offset))
+        })
     }
 
     /// Whether the event was redriven and is not settled yet.

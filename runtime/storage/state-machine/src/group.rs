@@ -188,7 +188,7 @@ impl Group {
     }
 
     /// Checks an outcome of an event, except for its epoch.
-    fn check_open(
+    pub(crate) fn check_open(
         &self,
         topic: TopicId,
         offset: Offset,
@@ -242,6 +242,12 @@ impl Group {
         self.clear_poison_events(topic, events.clone(), quota);
         let subscription = self.subscriptions.get_mut(&topic).expect("checked by the caller");
         subscription.settle(events, quota);
+    }
+
+    /// Settles a redriven event, also if the group has left its topic.
+    pub(crate) fn drop_redriven(&mut self, topic: TopicId, offset: Offset, quota: &mut Quota) {
+        self.dead_letters.settle(topic, offset..offset.next(), quota);
+        self.clear_poison_events(topic, offset..offset.next(), quota);
     }
 
     /// Records an attempt that failed at the cluster time `now_ms`. Returns all failures of the event.

@@ -52,6 +52,8 @@ mod totals;
 
 mod losses;
 
+mod erasures;
+
 mod group;
 
 mod instances;

@@ -10,6 +10,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{BatchReply, Effect};
+use tidings_types::erasure::{ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
@@ -158,6 +159,13 @@ enum Op {
         topic: u32,
         retention: TopicRetention,
     },
+    Skip(Vec<(u32, u64)>),
+    /// Erases the events up to the entry that is `n_back` entries old.
+    Erase {
+        key: u8,
+        topic: Option<u32>,
+        n_back: u64,
+    },
     RemoveGroup(u32),
     RemoveTopic(u32),
     /// Acks all events except the last `n_left`.
@@ -269,6 +277,14 @@ fn outcome() -> impl Strategy<Value = Op> {
     ]
 }
 
+fn erasing() -> impl Strategy<Value = Op> {
+    prop_oneof![
+        prop::collection::vec((topic_number(), 0_u64..10), 0..4).prop_map(Op::Skip),
+        (b'k'..=b'l', prop::option::of(topic_number()), 0_u64..4)
+            .prop_map(|(key, topic, n_back)| Op::Erase { key, topic, n_back }),
+    ]
+}
+
 fn age() -> impl Strategy<Value = Duration> {
     prop::sample::select(vec![Duration::ZERO, Duration::from_secs(2), FOREVER])
 }
@@ -318,6 +334,7 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         10 => outcome(),
         5 => other(),
+        1 => erasing(),
     ]
 }
 
@@ -414,7 +431,7 @@ fn dead_letter_entries() -> impl Strategy<Value = Entries> {
         use Op::{Discard, Edit, Redrive, Seek, SetQuota};
         matches!(op, Redrive { .. } | Discard { .. } | Edit { .. } | Seek { .. } | SetQuota { .. })
     });
-    let op = prop_oneof![8 => dead_letter, 16 => change, 1 => other()];
+    let op = prop_oneof![8 => dead_letter, 16 => change, 1 => erasing(), 1 => other()];
     let entry = (Just(1), prop::collection::vec(op, 1..4), prop::bool::weighted(0.1));
     prop::collection::vec(entry, 40).prop_map(move |more| [vec![setup.clone()], more].concat())
 }
@@ -482,6 +499,13 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             (SectionKind::Acks, acks.encode())
         }
         Op::Garbage { kind, bytes } => (kind, bytes.into()),
+        Op::Erase { key, topic, n_back } => {
+            let topics = topic.map(|it| [TopicId::new(it)].into());
+            let scope = ErasureScope { keys: [KeyDigest::of(&[key])].into(), topics };
+            let through = LogIndex::new(model.index().get().saturating_sub(n_back));
+            let erase = Command::Erase { scope, through, is_urgent: false };
+            (SectionKind::Command, erase.encode().into())
+        }
         other => (SectionKind::Command, command(other, model).encode().into()),
     }
 }
@@ -548,6 +572,7 @@ fn command(op: Op, model: &Model) -> Command {
         Op::ReportCrash { events } => {
             Command::ReportCrash { events: events.into_iter().map(poison_event).collect() }
         }
+        Op::Skip(events) => Command::SkipEvents { events: event_refs(&events) },
         Op::Checkpoint => Command::Checkpoint,
         Op::Purge { n_back } => Command::Purge { index: purge_point(n_back, model) },
         Op::Trim(retention) => Command::Trim { retention },

@@ -1,6 +1,7 @@
 //! A naive model of the state machine: slow, but obviously correct.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
@@ -8,6 +9,7 @@ use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, FailedEvent, FailureRecord, GroupSnapshot,
     OffsetRange, OutcomeRefused, RedrivenEvent, Refused, SubscriptionSnapshot,
 };
+use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
@@ -602,12 +604,53 @@ impl Model {
                 self.effects.push(Effect::Checkpoint);
                 Ok(CommandReply::Done)
             }
+            Command::SkipEvents { events } => Ok(self.skip(&events)),
+            Command::Erase { scope, through, is_urgent } => {
+                let (index, ts_ms) = (self.index, self.ts_ms);
+                self.erase(Erasure { index, through, scope, ts_ms, is_urgent })
+            }
             Command::Purge { index } => self.purge(index),
             Command::Trim { retention } => self.trim(retention),
             Command::SetRetention { topic, retention } => self.set_retention(topic, retention),
             Command::RemoveGroup { group } => self.remove_group(group),
             Command::RemoveTopic { topic } => self.remove_topic(topic),
         }
+    }
+
+    fn skip(&mut self, events: &[(TopicId, Offset)]) -> CommandReply {
+        for group in self.existing().map(|(id, _)| id).collect::<Vec<_>>() {
+            for &(topic, offset) in events {
+                let state =
+                    self.event_state(&self.groups[group.get() as usize - 1], (topic, offset.get()));
+                if matches!(state, EventState::Waiting { .. } | EventState::Redriven) {
+                    self.settle_unhandled(group, topic, offset);
+                }
+            }
+        }
+        CommandReply::Done
+    }
+
+    /// All dead letters of the model have the same key.
+    fn erase(&mut self, erasure: Erasure) -> Result<CommandReply, Refused> {
+        if self.index <= erasure.through {
+            return Err(Refused::Malformed);
+        }
+        let redriven = self
+            .existing()
+            .flat_map(|(id, group)| group.redriven.iter().map(move |it| (id, it.topic, it.offset)));
+        for (group, topic, offset) in redriven.collect::<BTreeSet<_>>() {
+            if erasure.scope.has_topic(topic) && erasure.scope.keys.contains(&KeyDigest::of(b"k")) {
+                self.settle_unhandled(group, topic, offset);
+            }
+        }
+        self.effects.push(Effect::Erased(Arc::new(erasure)));
+        Ok(CommandReply::Erased(self.index))
+    }
+
+    fn settle_unhandled(&mut self, group: GroupId, topic: TopicId, start: Offset) {
+        self.group(group).unwrap().settle((topic, start.get()));
+        let range = AckRange { start, len: 1 };
+        self.effects.push(Effect::Settled { group, topic, range, dead: false });
     }
 
     /// The group, if none of its dead letters has left since they were read.

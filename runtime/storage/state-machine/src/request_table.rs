@@ -9,9 +9,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::chunked_map::ChunkedMap;
 
@@ -29,7 +30,7 @@ pub enum Answer {
     NoReply,
     /// The event became a dead letter with this error.
     DeadLetter(Arc<str>),
-    /// The cluster has no request of this caller for the event. It was forgotten, or somebody else has published it.
+    /// The cluster has no request of this caller for the event. It was forgotten or erased, or somebody else has published it.
     Unavailable,
 }
 
@@ -42,7 +43,10 @@ pub(crate) struct Request {
     pub(crate) group: GroupId,
     pub(crate) caller: Caller,
     /// Identifies the answers that hold data of a key, also after retention has deleted their events.
+    /// It is 0 for an event without a key.
     pub(crate) key_hash: u64,
+    /// The entry with its event.
+    pub(crate) appended_at: LogIndex,
     /// `None` while the request is open.
     pub(crate) answer: Option<Answer>,
     /// Cluster time at which it was last put into the table.
@@ -113,6 +117,18 @@ impl RequestTable {
         open.map(|(offset, _)| offset).collect()
     }
 
+    /// The requests of these keys and topics.
+    pub(crate) fn in_scope(
+        &self,
+        scope: &ErasureScope,
+    ) -> impl Iterator<Item = (Position, &Request)> {
+        let topics = self.topics.iter().filter(move |(topic, _)| scope.has_topic(**topic));
+        let requests = topics.flat_map(|(&topic, requests)| {
+            requests.iter().map(move |(offset, (_, request))| ((topic, offset), request))
+        });
+        requests.filter(move |(_, request)| scope.has_key_hash(request.key_hash))
+    }
+
     /// Removes the oldest request, if it is from before this cluster time.
     pub(crate) fn pop_before(&mut self, time_ms: u64) -> Option<(Position, Request)> {
         let (_, &position) = self.positions.iter().next()?;
@@ -153,7 +169,7 @@ impl RequestTable {
         self.remove(*self.positions.get(number)?)
     }
 
-    fn remove(&mut self, (topic, offset): Position) -> Option<Request> {
+    pub(crate) fn remove(&mut self, (topic, offset): Position) -> Option<Request> {
         let requests = self.topics.get_mut(&topic)?;
         let (number, request) = requests.remove(offset)?;
         if requests.len() == 0 {

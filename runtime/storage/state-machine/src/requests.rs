@@ -70,8 +70,14 @@ impl StateMachine {
         for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
             let Some(address) = event.reply_address() else { continue };
             let Some(&group) = self.group_ids.get(address.group) else { continue };
-            let (caller, key_hash) = (address.caller.map(Arc::from), event.key_hash);
-            let request = Request { group, caller, key_hash, answer: None, since_ms: self.ts_ms };
+            let request = Request {
+                group,
+                caller: address.caller.map(Arc::from),
+                key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
+                appended_at: self.applied,
+                answer: None,
+                since_ms: self.ts_ms,
+            };
             self.requests.insert((records.topic, first.plus(idx.into())), request);
         }
     }

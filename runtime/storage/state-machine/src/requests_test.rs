@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use tidings_types::duplicate::DuplicateCheck;
+use tidings_types::erasure::{ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence};
+use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::layout::records::{RecordsBuilder, only_event, single_event};
@@ -15,7 +17,7 @@ use tidings_types::seam::millis;
 
 use crate::request_table::BYTES_MAX;
 use crate::support_test::{
-    GROUP, TOPIC, ack, add_dead_letter, apply, create_group, event_state, names, redrive,
+    GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
     with_events,
 };
 use crate::{Answer, EventState, StateMachine};
@@ -142,4 +144,23 @@ fn a_flood_costs_only_the_oldest_answers_of_its_caller() {
     assert_eq!(answer(&state, "greedy", 3), Some(Answer::Unavailable));
     assert_eq!(answer(&state, "greedy", last), replied(&large));
     assert_eq!(state.shortened_reply_windows(state.ts_ms()).len(), 1);
+}
+
+/// One request has a reply, one is in a handler that replies too late, and one comes while the erasure runs.
+#[test]
+fn an_erasure_removes_the_earlier_requests_of_its_key() {
+    let mut state = with_events(1);
+    ask(&mut state, "web", &["a", "b"]);
+    reply_to(&mut state, 1, "secret");
+    command(&mut state, Command::SkipEvents { events: vec![(TOPIC, Offset::new(2))] }).unwrap();
+    reply_to(&mut state, 2, "secret");
+    assert_eq!(answer(&state, "web", 2), Some(Answer::Unavailable));
+    let through = state.applied();
+    ask(&mut state, "web", &["c"]);
+    for (key, first) in [("other", replied("secret")), ("k", Some(Answer::Unavailable))] {
+        let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
+        command(&mut state, Command::Erase { scope, through, is_urgent: false }).unwrap();
+        assert_eq!([answer(&state, "web", 1), answer(&state, "web", 3)], [first, None]);
+    }
+    assert!(!state.encode().windows(6).any(|it| it == b"secret"));
 }

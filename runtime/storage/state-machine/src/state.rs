@@ -8,13 +8,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_types::credential::Permissions;
 use tidings_types::disk_share::DiskShares;
-use tidings_types::effect::GroupSnapshot;
+use tidings_types::effect::{GroupSnapshot, Refused};
+use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 
 use crate::ancestry::Ancestry;
 use crate::cron::CronTable;
+use crate::erasures::Erasures;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
 use crate::losses::{LossRecord, Losses};
@@ -60,6 +62,7 @@ pub struct StateMachine {
     pub(crate) schemas: Schemas,
     pub(crate) losses: Losses,
     pub(crate) disk_shares: DiskShares,
+    pub(crate) erasures: Erasures,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
     #[serde(skip)]
@@ -153,6 +156,17 @@ impl StateMachine {
         self.losses.newest_first()
     }
 
+    /// The erasures whose bytes some node may still have, oldest first.
+    pub fn erasures(&self) -> &[Arc<Erasure>] {
+        &self.erasures.pending
+    }
+
+    /// # Errors
+    /// If the pending erasures leave no room for an erasure with this scope.
+    pub fn check_erasure_room(&self, scope: &ErasureScope) -> Result<(), Refused> {
+        self.erasures.check_room(scope)
+    }
+
     /// The last id that a topic has got. Ids are never used again.
     pub const fn last_topic_id(&self) -> TopicId {
         self.topics.last_id()
@@ -161,6 +175,11 @@ impl StateMachine {
     /// Number of scheduled events.
     pub const fn n_scheduled(&self) -> u64 {
         self.schedule.n_events()
+    }
+
+    /// The sequence of the event that was scheduled last.
+    pub const fn last_scheduled_sequence(&self) -> u64 {
+        self.schedule.last_sequence()
     }
 
     /// The topics that have scheduled events. The events are in the store.

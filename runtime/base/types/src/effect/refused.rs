@@ -5,6 +5,7 @@ use thiserror::Error;
 use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
 use crate::disk_share::{DiskShares, Holder};
+use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
@@ -215,6 +216,12 @@ pub enum Refused {
     TooManySources,
     #[error(transparent)]
     Cron(Box<ScheduleRefused>),
+    #[error(
+        "the erasures that are not wiped yet have reached their limit of {} KiB; `tidings erase --pending` names \
+         the nodes that they wait for. If such a node is down, start it, or run `tidings node remove`",
+        ALL_ERASURES_BYTES_MAX >> 10
+    )]
+    TooManyErasures,
 }
 
 impl DiskShares {
@@ -270,6 +277,7 @@ impl Refused {
             Self::TooManyTopics
             | Self::TooManyGroups
             | Self::TooManySources
+            | Self::TooManyErasures
             | Self::TooManySubscriptions
             | Self::TooManyTypes
             | Self::StaleIncarnation

@@ -13,6 +13,7 @@ use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
 use crate::cron::{ScheduleChange, ScheduleRequest};
 use crate::disk_share::DiskShares;
+use crate::erasure::ErasureScope;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
@@ -266,6 +267,18 @@ pub enum Command {
     RequestCron(Box<ScheduleRequest>),
     /// Stores or removes cron schedules, or appends a tick.
     ChangeCron(ScheduleChange),
+    /// Settles events without a handler in every group that has not settled them, because they will be erased. The
+    /// outcome of a handler that runs meanwhile is refused.
+    SkipEvents { events: Vec<(TopicId, Offset)> },
+    /// Records an [erasure](crate::erasure::Erasure), and deletes the requests and the redriven events of its keys.
+    /// The proposer has removed their rows from the store.
+    Erase {
+        scope: ErasureScope,
+        /// The last entry whose events are erased.
+        through: LogIndex,
+        /// Whether the nodes wipe their files at once.
+        is_urgent: bool,
+    },
 }
 
 /// A change to one credential. The order is persisted.

@@ -402,6 +402,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::AppendFromSource { .. } => 38,
         Command::RequestCron(_) => 39,
         Command::ChangeCron(_) => 40,
+        Command::SkipEvents { .. } => 41,
+        Command::Erase { .. } => 42,
     }
 }
 

@@ -18,6 +18,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::TopicId;
 use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL};
 use tidings_types::offset::Offset;
@@ -106,6 +107,10 @@ impl CircuitBreakers {
         if let Some(breaker) = self.breakers.get_mut(&id) {
             breaker.failed.retain(|failed| *failed != event);
         }
+    }
+
+    pub(super) fn forget_errors(&mut self) {
+        self.breakers.values_mut().for_each(|it| it.last_error = ERASED_TEXT.to_owned());
     }
 
     /// An operator closes all breakers.

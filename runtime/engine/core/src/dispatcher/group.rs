@@ -185,7 +185,9 @@ impl GroupDispatcher {
     /// The result of a read of the store.
     pub(super) fn end_store_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
         match &mut self.timers {
-            Some(timers) if timers.awaits(&result) => timers.end_read(result, step),
+            Some(timers) if timers.awaits(&result) => {
+                timers.end_read(result, &self.scheduler.held_keys, step)
+            }
             _ => self.scheduler.end_row_read(result, step),
         }
     }

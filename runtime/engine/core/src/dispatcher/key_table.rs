@@ -66,6 +66,8 @@ pub(super) struct Key {
     /// limit.
     pub(super) tenant: Option<TenantId>,
     pub(super) has_permit: bool,
+    /// Its cached events may be erased.
+    pub(super) has_stale_payloads: bool,
     /// The turn of a key that has passed the limit of its tenant.
     pub(super) turn: Option<Turn>,
     /// The kind of attempt in whose rounds it has that turn.

@@ -122,6 +122,13 @@ impl LogScan {
         }
     }
 
+    /// The events that are fetched and not scanned will be read again.
+    pub(super) fn drop_fetched(&mut self) {
+        while let Some(&(_, topic)) = self.fetched.first() {
+            self.change(topic, SubscriptionReader::drop_fetched);
+        }
+    }
+
     /// When reads that failed or found nothing are repeated.
     pub(super) fn wakes_ms(&self) -> impl Iterator<Item = u64> {
         let behind = self.behind.iter().filter_map(|topic| self.subscriptions.get(topic));
@@ -392,8 +399,7 @@ impl SubscriptionReader {
         let event = match event.unwrap_or(Err(missing)) {
             Ok(event) => event,
             Err(malformed) => {
-                self.sections.clear();
-                (self.sections_bytes, self.fetched) = (0, self.next);
+                self.drop_fetched();
                 self.report_failure(malformed.to_string(), step);
                 return None;
             }
@@ -404,6 +410,11 @@ impl SubscriptionReader {
         self.next = offset.next();
         let (at, history) = ((self.topic, offset), self.histories.remove(&offset));
         (!self.is_settled_ahead(offset)).then_some(ScannedEvent { at, event, history })
+    }
+
+    fn drop_fetched(&mut self) {
+        self.sections.clear();
+        (self.sections_bytes, self.fetched) = (0, self.next);
     }
 
     /// Remembers settled offsets from `next` on. Ranges never overlap, so one lookup decides

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::limits::{BREAKER_EVENTS, BREAKER_PROBE_INTERVAL, RETRY_DELAY_MAX};
 use tidings_types::seam::millis;
 
@@ -135,6 +136,10 @@ impl MemberHealth {
     pub(super) fn forget(&mut self, member: MemberIdx) {
         self.streaks.retain(|&(_, of), _| of != member);
         self.ejected.retain(|&(_, of), _| of != member);
+    }
+
+    pub(super) fn forget_errors(&mut self) {
+        self.streaks.values_mut().for_each(|it| it.last_error = ERASED_TEXT.to_owned());
     }
 
     pub(super) fn is_probe_due(&self, handlers: Handlers, now_ms: u64) -> bool {

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use tidings_types::effect::{FailureRecord, RedrivenEvent};
+use tidings_types::erasure::ErasureScope;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::{Event, Records};
@@ -42,6 +43,7 @@ use crate::dispatcher::offset_index::OffsetIndex;
 use crate::dispatcher::tenants::{Rounds, Tenants};
 use crate::dispatcher::token_bucket::TokenBucket;
 use crate::dispatcher::tracked_events::{Stage, TrackedEvent, TrackedEvents, TrackedId};
+use crate::held_keys::HeldKeys;
 use crate::session::{BadMessage, Positions};
 use crate::worker_batches::{BatchId, BatchReport, DeliveryResult};
 
@@ -56,6 +58,7 @@ pub(super) struct Scheduler {
     index: OffsetIndex,
     batches: InFlightBatches,
     pub(super) types: EventTypes,
+    pub(super) held_keys: HeldKeys,
     breakers: CircuitBreakers,
     breaker_names: BreakerNames,
     health: MemberHealth,
@@ -336,6 +339,18 @@ impl Scheduler {
             }
         }
         has_redriven
+    }
+
+    /// The payloads of these keys are read again before they are delivered. Any error text may quote them.
+    pub(super) fn forget_erased(&mut self, scope: &ErasureScope) {
+        self.breakers.forget_errors();
+        self.health.forget_errors();
+        for digest in &scope.keys {
+            if let Some(key) = self.table.find_key(digest.hash) {
+                self.table.key_mut(key).has_stale_payloads = true;
+                self.place(key);
+            }
+        }
     }
 
     /// The log has recorded a failed attempt.

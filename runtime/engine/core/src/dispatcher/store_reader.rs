@@ -57,6 +57,11 @@ impl StoreReader {
         Some(result.rows.unwrap_or_default())
     }
 
+    /// The result of the current read will be ignored. Returns whether there is such a read.
+    pub(super) const fn abandon(&mut self) -> bool {
+        self.current.take().is_some()
+    }
+
     pub(super) const fn pause(&mut self, for_ms: u64, now_ms: u64) {
         self.read_after_ms = now_ms + for_ms;
     }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tidings_types::derived_id::timer_id;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::RowTimer;
@@ -22,10 +23,13 @@ use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
 use crate::dispatcher::pending_proposals::PendingProposal;
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::store_reader::StoreReader;
+use crate::held_keys::HeldKeys;
 use crate::task::{StoreQuery, StoreResult};
 
 /// Wall time can jump, so it is looked at this often while a timer is set.
 const WAIT_MAX_MS: u64 = 1_000;
+/// Pause after a read that has found only the timers of held keys.
+const HELD_PAUSE_MS: u64 = 20;
 
 /// The timers of one group.
 #[derive(Debug)]
@@ -62,13 +66,18 @@ impl Timers {
     }
 
     /// Fires the timers that were read, as far as they are due and fit into one command.
-    pub(super) fn end_read(&mut self, result: StoreResult, step: &mut StepContext<'_>) {
+    pub(super) fn end_read(
+        &mut self,
+        result: StoreResult,
+        held: &HeldKeys,
+        step: &mut StepContext<'_>,
+    ) {
         if result.rows.is_err() {
             self.note(0);
         }
         let (mut index_keys, mut records) = (Vec::new(), RecordsBuilder::with_capacity(0));
         let found = self.reader.end_read(result, step).unwrap_or_default();
-        let n_found = found.len();
+        let (n_found, mut has_held) = (found.len(), false);
         for (number, (index_key, _)) in (1..).zip(found) {
             let (timer, key) =
                 RowTimer::parse_index_key(index_key.clone()).expect("the state machine wrote it");
@@ -80,6 +89,11 @@ impl Timers {
             if must_wait {
                 break;
             }
+            if held.contains_in(self.topic, key_hash(&key, "")) {
+                self.note(timer.due_ms);
+                has_held = true;
+                continue;
+            }
             push_event(&mut records, timer, &key);
             index_keys.push(index_key.to_vec());
         }
@@ -88,6 +102,15 @@ impl Timers {
             let command = Command::FireTimers { group: step.group, index_keys, records };
             self.is_firing = true;
             step.propose(PendingProposal::Timers, command.encode().into());
+        } else if has_held {
+            self.reader.pause(HELD_PAUSE_MS, step.now_ms);
+        }
+    }
+
+    /// A read from before an erasure could write an erased key to the timer topic.
+    pub(super) fn abandon_read(&mut self) {
+        if self.reader.abandon() {
+            self.note(0);
         }
     }
 

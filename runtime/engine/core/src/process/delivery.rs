@@ -58,6 +58,9 @@ impl<R> Process<R> {
             Work::HoldDelivery { group, is_on_hold } => {
                 self.dispatch(now, |it, now| it.set_on_hold(now, group, is_on_hold));
             }
+            Work::ReleaseKeys(scope) => {
+                self.dispatch(now, |it, now| it.hold_keys(now, &scope, false))
+            }
             Work::FromLeader(session, message) => self.pass_to_member(now, session, message, out),
             Work::FromService(input) => self.member.step(now.mono, input, out),
             Work::Joined(group, declaration) => {

@@ -22,6 +22,7 @@ use tidings_types::limits::{CANCELLED_STEP_EVENTS, ID_BYTES_MAX, TICK};
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{StoreWrite, Table};
 
+use crate::held_keys::HeldKeys;
 use crate::message::{CommandFailure, CommandResult};
 use crate::task::scheduled::{Earliest, Found, ScheduleRead, ScheduledId};
 
@@ -145,6 +146,20 @@ impl Releaser {
         let ids = ready.map(|it| it.id.clone()).collect();
         self.phase = Phase::Reading(state.applied());
         Some(ScheduleRead { due, wall_ms, bytes_max, ids, turn: self.turn })
+    }
+
+    /// Takes the due events of held keys out of a read, so that they stay in the store.
+    pub(crate) fn leave_held(&mut self, now: Duration, found: &mut Found, held: &HeldKeys) {
+        let n_due = found.due.len();
+        for (left, _) in
+            found.due.extract_if(.., |(it, event)| held.contains_in(it.topic, event.key_hash))
+        {
+            self.expect(left.topic, left.key);
+        }
+        // The next read would find only these events again.
+        if 0 < n_due && found.due.is_empty() && self.cancellations.is_empty() {
+            self.paused_until = now + TICK;
+        }
     }
 
     /// The command that removes the events that a read has found, if a command is needed.

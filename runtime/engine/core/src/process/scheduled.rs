@@ -59,10 +59,11 @@ impl<R> Process<R> {
         out: &mut Vec<Output<R>>,
     ) {
         let Some(replica) = self.replica.as_deref() else { return };
-        let Some(found) = found else {
+        let Some(mut found) = found else {
             let replies = self.releaser.read_failed(now.mono, replica.state());
             return replies.into_iter().for_each(|(token, it)| self.reply(now, token, it, out));
         };
+        self.releaser.leave_held(now.mono, &mut found, self.dispatcher.held_keys());
         if let Some(command) = self.releaser.found(now.wall_ms, found) {
             let token = self.requests.issue_for(Requester::Releaser);
             self.propose(token, SectionKind::Command, command.encode().into());

@@ -20,8 +20,8 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, apply_reaction, cron, dead_letters, keyed_state, losses, patterns, purge,
-    scheduled, sources,
+    apply_dead_letter, apply_reaction, cron, dead_letters, erase, keyed_state, losses, patterns,
+    purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::state::StateMachine;
@@ -186,6 +186,10 @@ fn execute(
         Command::AppendFromSource { source, after, through, sections } => {
             let sections = last_sections(at, body, &sections);
             sources::append(state, (source, after, through), sections, effects)
+        }
+        Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
+        Command::Erase { scope, through, is_urgent } => {
+            erase::erase(state, (scope, through), is_urgent, effects)
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {

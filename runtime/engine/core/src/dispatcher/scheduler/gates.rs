@@ -51,16 +51,21 @@ impl Scheduler {
     /// The first gate that is closed. The key takes the turns and the permit that it needs on its way.
     fn find_place(&mut self, key: KeyId) -> Option<Place> {
         let id = self.table.key(key).first().filter(|_| self.table.key(key).n_in_flight() == 0)?;
-        if self.rows.as_ref().is_some_and(|rows| rows.is_locked(self.table.key(key).hash)) {
+        let hash = self.table.key(key).hash;
+        if self.held_keys.contains(hash) || self.rows.as_ref().is_some_and(|it| it.is_locked(hash))
+        {
             return None;
         }
         let tracked = self.get(id);
         let order = tracked.order.filter(|_| tracked.stage() == Stage::Waiting)?.get();
-        if self.rows.as_ref().is_some_and(|rows| rows.needs_room(self.table.key(key).hash, order)) {
+        if self.rows.as_ref().is_some_and(|rows| rows.needs_room(hash, order)) {
             return at(Queue::StateLimit, order);
         }
         let kind = AttemptKind::of(tracked);
         let needs_breaker = tracked.history().is_some_and(|history| history.breaker.is_none());
+        if std::mem::take(&mut self.table.key_mut(key).has_stale_payloads) {
+            self.table.evict(key);
+        }
         let needs_tenant =
             self.tenants.separator().is_some() && self.table.key(key).tenant.is_none();
         if let Some(event) = self.payload(id).filter(|_| needs_breaker || needs_tenant).cloned() {

@@ -179,7 +179,7 @@ impl Scheduler {
         self.rows.as_ref().map(|rows| rows.reader.read_after_ms())
     }
 
-    fn place_hash(&mut self, hash: u64) {
+    pub(in crate::dispatcher) fn place_hash(&mut self, hash: u64) {
         self.table.find_key(hash).into_iter().for_each(|key| self.place(key));
     }
 }

@@ -1,0 +1,47 @@
+//! The part of the dispatcher in an erasure: it holds keys, and forgets its copies of erased events.
+//!
+//! The dispatcher does not decide which events are erased. It drops every copy that may be one, and reads the event
+//! again when it needs it. The log then returns the event or a gap.
+
+use std::sync::Arc;
+
+use tidings_types::erasure::ErasureScope;
+
+use crate::dispatcher::{Clocks, Dispatcher};
+use crate::held_keys::HeldKeys;
+
+impl Dispatcher {
+    pub(crate) const fn held_keys(&self) -> &HeldKeys {
+        &self.held_keys
+    }
+
+    /// See [`HeldKeys::set`]. Events in flight are not affected.
+    pub(crate) fn hold_keys(&mut self, now: Clocks, scope: &Arc<ErasureScope>, is_on_hold: bool) {
+        self.step(now, |this| {
+            this.held_keys.set(scope, is_on_hold);
+            let mut busy = Vec::new();
+            for (&id, group) in &mut this.groups {
+                group.scheduler.held_keys.clone_from(&this.held_keys);
+                busy.extend((0 < group.scheduler.usage().n_events).then_some(id));
+            }
+            for group in busy {
+                this.with_group(group, |group, _| {
+                    scope.keys.iter().for_each(|key| group.scheduler.place_hash(key.hash));
+                });
+            }
+        });
+    }
+
+    pub(super) fn forget_erased(&mut self, scope: &ErasureScope) {
+        let readers = self.groups.iter().filter(|(_, group)| {
+            group.scheduler.types.topics().keys().any(|&topic| scope.has_topic(topic))
+        });
+        for group in readers.map(|(&id, _)| id).collect::<Vec<_>>() {
+            self.with_group(group, |group, _| {
+                group.scan.drop_fetched();
+                group.scheduler.forget_erased(scope);
+                group.timers.iter_mut().for_each(|timers| timers.abandon_read());
+            });
+        }
+    }
+}
