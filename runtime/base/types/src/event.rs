@@ -125,7 +125,9 @@ pub fn kind_without_version(kind: &str) -> &str {
 
 /// Whether the text can be the id or the type of an event.
 pub fn is_word(word: &str) -> bool {
-    (1..=ID_BYTES_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic())
+    // Unlike `all`, a fold checks many bytes in one instruction.
+    (1..=ID_BYTES_MAX).contains(&word.len())
+        && word.bytes().fold(true, |is_valid, byte| is_valid & byte.is_ascii_graphic())
 }
 
 fn cut_short(text: &str) -> String {

@@ -3,3 +3,4 @@
 pub mod metrics;
 pub mod observer;
 pub mod spans;
+mod traceparent;

@@ -107,7 +107,7 @@ impl Emitted {
         };
         checked.set_keys(std::slice::from_mut(&mut event));
         self.warnings.extend(warnings(&checked));
-        let spans = PublishSpans::start(|| Some(topic.to_string()), &[event]);
+        let spans = PublishSpans::start(|| topic.to_string(), &[event]);
         let event = spans.traced_one(&event);
 
         let is_scheduled = request.deliver_at.is_some();

@@ -118,12 +118,17 @@ impl Emitted {
         let encoded = EncodedEvent::of(event).map_err(|error| error.to_string())?;
         let new = NewEvent { headers, ..encoded.event::<E>(&id, time_ms) };
         new.check().map_err(|error| error.to_string())?;
-        let spans = PublishSpans::start(|| Some(E::TOPIC.to_owned()), &[new]);
+        let spans = PublishSpans::start(|| E::TOPIC.to_owned(), &[new]);
         let new = spans.traced_one(&new);
         self.check_size(new.encoded_bytes())?;
         Self::builder::<E>(&mut self.sections, is_scheduled)?.push_with(&new, id.duplicate_check());
         encoded.put_back();
         Ok(())
+    }
+
+    /// Whether the handler has neither emitted nor replied, and has not tried to.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.sections.is_empty() && self.reply.is_none() && self.problem.is_none()
     }
 
     fn check_size(&self, n_added: usize) -> Result<(), String> {

@@ -1,6 +1,6 @@
 //! Log lines of the node and its services, on standard error.
 
-mod fields;
+pub(crate) mod call_span;
 
 use std::io::{self, IsTerminal};
 
@@ -8,6 +8,8 @@ use tidings_config::config::LogFormat;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+
+pub use call_span::LazySpans;
 
 const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 
@@ -30,8 +32,8 @@ pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
     let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     // Fails only if the program has set up its own logging meanwhile.
     let _ = match format {
-        LogFormat::Text => subscriber.with(lines.fmt_fields(fields::Fields)).try_init(),
-        LogFormat::Json => subscriber.with(lines.json()).try_init(),
+        LogFormat::Text => LazySpans::new(subscriber.with(lines)).try_init(),
+        LogFormat::Json => LazySpans::new(subscriber.with(lines.json())).try_init(),
     };
     Ok(())
 }

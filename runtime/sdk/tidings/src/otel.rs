@@ -4,6 +4,7 @@
 //! `http://localhost:4318`. Without that variable, no span is created. `docs/tracing.md` describes the spans.
 
 mod http_client;
+mod sampling;
 
 use std::sync::LazyLock;
 
@@ -13,7 +14,7 @@ use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{SpanExporter, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::SdkTracerProvider;
+use opentelemetry_sdk::trace::{Config, SdkTracerProvider};
 use tidings_node::telemetry::spans;
 use tracing::{Metadata, Subscriber};
 use tracing_subscriber::Layer;
@@ -21,6 +22,7 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::registry::LookupSpan;
 
 use crate::otel::http_client::CollectorClient;
+use crate::otel::sampling::{ChosenIds, StandardSampler};
 
 /// The name of the instrumentation scope.
 const SCOPE: &str = "tidings";
@@ -49,7 +51,7 @@ pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> Option<impl Layer<S>> 
 /// Creates the spans of tidings with the global tracer provider of `opentelemetry` 0.33, for a program that sets up its
 /// own export. Call it after `opentelemetry::global::set_tracer_provider`, and before the node starts.
 pub fn use_global_provider() {
-    spans::enable(global::tracer(SCOPE), Box::new(TraceContextPropagator::new()));
+    spans::enable(global::tracer(SCOPE), Box::new(TraceContextPropagator::new()), None);
 }
 
 /// Starts the export that the variables ask for, once in a process.
@@ -74,12 +76,16 @@ fn provider() -> Result<Option<SdkTracerProvider>, String> {
     let client = client.map_err(|error| error.to_string())?;
     let exporter = SpanExporter::builder().with_http().with_http_client(client).build();
     let exporter = exporter.map_err(|error| error.to_string())?;
+    let sampler = Config::default().sampler;
     let provider = SdkTracerProvider::builder()
+        .with_sampler(sampler.clone())
+        .with_id_generator(ChosenIds)
         .with_resource(resource())
         .with_batch_exporter(exporter)
         .build();
     let tracer = BoxedTracer::new(Box::new(provider.tracer(SCOPE)));
-    spans::enable(tracer, Box::new(TraceContextPropagator::new()));
+    let sampler = Box::new(StandardSampler::new(sampler));
+    spans::enable(tracer, Box::new(TraceContextPropagator::new()), Some(sampler));
     Ok(Some(provider))
 }
 

@@ -2,7 +2,7 @@
 
 use std::any::TypeId;
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -115,9 +115,9 @@ pub struct Publisher {
     pub(crate) handle: NodeHandle,
     /// A read-write lock, because each publish reads it and only the first event of a type writes
     /// it.
-    topics: Arc<RwLock<HashMap<TypeId, TopicId>>>,
+    topics: Arc<RwLock<BTreeMap<TypeId, TopicId>>>,
     /// The types that it has written into rows of an outbox.
-    announced: Arc<Mutex<HashMap<TypeId, Arc<OnceCell<()>>>>>,
+    announced: Arc<Mutex<BTreeMap<TypeId, Arc<OnceCell<()>>>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
     /// Whether handlers use it, which must not wait for other handlers.

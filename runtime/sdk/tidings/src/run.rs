@@ -9,8 +9,6 @@ use std::sync::Arc;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::row_edits::RowEdits;
 use tidings_node::service::{BoxFuture, WorkerEvents};
-use tidings_node::telemetry::spans::Parent;
-use tracing::Instrument;
 
 use crate::batch::{Batch, BatchCx, Item, ItemOutcome};
 use crate::cx::Cx;
@@ -105,11 +103,10 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
                 );
                 return Box::pin(reacting).await;
             }
-            let (span, parent) =
-                (worker_context.span(&cx.delivery, 1), Parent::of_delivery(&cx.delivery));
+            let mut spans = worker_context.spans(&cx.delivery, 1);
             let reacted = {
                 let call = pin!(reaction.call(service, event, &error, &mut cx));
-                parent.around(call).instrument(span).await
+                spans.around(call).await
             };
             let reacted = reacted.and_then(|()| cx.check_stateless());
             worker_context.reaction(events, &cx.metadata.delivery, cx.emitted, reacted).await

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use tidings_core::worker_batches::DeliveryResult;
 use tidings_node::service::{BoxFuture, WorkerEvents};
-use tidings_node::telemetry::spans::Parent;
 use tokio::time::sleep;
 use tokio_postgres::error::SqlState;
-use tracing::Instrument;
 
 use crate::cx::Cx;
 use crate::event::{Event, decode_stored};
@@ -58,10 +56,9 @@ pub(crate) async fn react<E: Event, S: Send + 'static>(
         let error = Arc::clone(&error);
         Box::pin(async move {
             let event = decode_stored::<E>(&cx.delivery.event).fatal()?;
-            let (span, parent) =
-                (worker_context.span(&cx.delivery, 1), Parent::of_delivery(&cx.delivery));
+            let mut spans = worker_context.spans(&cx.delivery, 1);
             let call = pin!(reaction.call(service, event, &error, cx));
-            parent.around(call).instrument(span).await
+            spans.around(call).await
         })
     });
     let reacted = run((service, &*call), worker_context, events, &mut cx).await;

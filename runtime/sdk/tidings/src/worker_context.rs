@@ -1,7 +1,8 @@
 //! State that a worker keeps between events, and the results of failed attempts.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +15,14 @@ use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tokio::time::sleep;
-use tracing::{Instrument, Span, debug, error_span, info, warn};
+use tracing::{debug, info, warn};
 
 use crate::codec::DecodeError;
 use crate::context::ServiceContext;
 use crate::emit::Emitted;
 use crate::failure::{Failure, FailureAction, Handled};
 use crate::hook::{Call, HookFn, Next};
+use crate::logging::call_span::{CallFields, CallSpan};
 use crate::metadata::Metadata;
 #[cfg(feature = "postgres")]
 use crate::postgres::Postgres;
@@ -32,6 +34,8 @@ const REACTION_PAUSE: Duration = Duration::from_secs(1);
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
     pub(crate) context: Arc<ServiceContext>,
+    /// For the spans of calls.
+    group: Arc<str>,
     /// Spares each event the lock of the shared names.
     topics: BTreeMap<TopicId, Arc<str>>,
     /// Number of this worker in the journal.
@@ -47,6 +51,7 @@ impl WorkerContext {
     pub(crate) fn new(context: ServiceContext, hook: Option<HookFn>, handles_timers: bool) -> Self {
         let worker = context.journal().map_or(0, |journal| journal.add_worker());
         Self {
+            group: context.group().into(),
             context: Arc::new(context),
             topics: BTreeMap::new(),
             worker,
@@ -66,22 +71,19 @@ impl WorkerContext {
     pub(crate) fn prepare_call(&self, first: &Metadata, n_events: usize) -> PreparedCall<'_> {
         self.context.count_attempts(n_events);
         let call = || Call { context: Arc::clone(&self.context), first: first.clone(), n_events };
-        let hook = self.hook.as_ref().map(|hook| (hook, call()));
-        let first = &first.delivery;
-        PreparedCall { span: self.span(first, n_events), parent: Parent::of_delivery(first), hook }
+        let hook = self.hook.as_ref().map(|hook| (hook, Box::new(call())));
+        PreparedCall { spans: self.spans(&first.delivery, n_events), hook }
     }
 
-    /// The span of one call. It has the highest level, so that every log line of a handler is within it.
-    pub(crate) fn span(&self, first: &Delivery, n_events: usize) -> Span {
-        error_span!(
-            target: "tidings::event",
-            "event",
-            group = self.context.group(),
-            event_id = first.event.id(),
-            key = &*String::from_utf8_lossy(first.event.key()),
-            attempt = first.attempt,
-            n_events = (1 < n_events).then_some(n_events),
-        )
+    /// The spans of one call of a handler or of a reaction.
+    pub(crate) fn spans(&self, first: &Delivery, n_events: usize) -> CallSpans {
+        let fields = CallFields {
+            group: Arc::clone(&self.group),
+            first: first.event.clone(),
+            attempt: first.attempt,
+            n_events,
+        };
+        CallSpans { span: CallSpan::new(fields), parent: Parent::of_delivery(first) }
     }
 
     /// Notes in the journal, if there is one, that a handler starts.
@@ -124,6 +126,7 @@ impl WorkerContext {
         handled: Handled,
     ) -> DeliveryResult {
         let sealed = match handled {
+            Ok(()) if emitted.is_unused() => return DeliveryResult::Done,
             Ok(()) => emitted.seal(self.context.publisher()).await,
             Err(failure) => Err(failure),
         };
@@ -278,23 +281,38 @@ impl WorkerContext {
     }
 }
 
-/// The spans and the hook of one call of a handler.
-pub(crate) struct PreparedCall<'a> {
+/// The spans of one call.
+pub(crate) struct CallSpans {
     /// For log lines.
-    span: Span,
+    span: CallSpan,
     /// For OpenTelemetry.
     parent: Parent,
-    hook: Option<(&'a HookFn, Call)>,
+}
+
+impl CallSpans {
+    /// Runs the call within both spans.
+    pub(crate) fn around<F: Future + Unpin>(
+        &mut self,
+        mut call: F,
+    ) -> impl Future<Output = F::Output> {
+        let Self { span, parent } = self;
+        poll_fn(move |ctx| span.in_scope(|| parent.in_scope(|| Pin::new(&mut call).poll(ctx))))
+    }
+}
+
+/// The spans and the hook of one call of a handler.
+pub(crate) struct PreparedCall<'a> {
+    spans: CallSpans,
+    /// In a box, so that a call without a hook has fewer bytes to move.
+    hook: Option<(&'a HookFn, Box<Call>)>,
 }
 
 impl PreparedCall<'_> {
-    pub(crate) async fn run(self, handler: impl Future<Output = Handled> + Send) -> Handled {
+    pub(crate) async fn run(mut self, handler: impl Future<Output = Handled> + Send) -> Handled {
         let handler = pin!(handler);
         match self.hook {
-            Some((hook, call)) => {
-                self.parent.around(hook(call, Next(handler))).instrument(self.span).await
-            }
-            None => self.parent.around(handler).instrument(self.span).await,
+            Some((hook, call)) => self.spans.around(hook(*call, Next(handler))).await,
+            None => self.spans.around(handler).await,
         }
     }
 }

@@ -221,15 +221,26 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
     let malformed = |why| Malformed { what: "headers", why };
     let mut headers = Vec::new();
     while !bytes.is_empty() {
-        let (&[n0, n1, v0, v1], rest) = bytes.split_first_chunk().ok_or(malformed("too short"))?;
-        let (n_name, n_value) = (u16::from_le_bytes([n0, n1]), u16::from_le_bytes([v0, v1]));
-        let (name, rest) = rest.split_at_checked(n_name.into()).ok_or(malformed("too short"))?;
-        let (value, rest) = rest.split_at_checked(n_value.into()).ok_or(malformed("too short"))?;
+        let (name, value) = take_pair(&mut bytes).ok_or(malformed("too short"))?;
         let text = |part| str::from_utf8(part).map_err(|_| malformed("not UTF-8"));
         headers.push((text(name)?, text(value)?));
-        bytes = rest;
     }
     Ok(headers)
+}
+
+/// The first value of the header with this name, whatever its case. Unlike [`parse`], it allocates nothing.
+pub fn find<'a>(encoded: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let (_, mut bytes) = split_prefix(encoded);
+    let mut pairs = std::iter::from_fn(|| take_pair(&mut bytes));
+    pairs.find(|pair| pair.0.eq_ignore_ascii_case(name.as_bytes())).map(|pair| pair.1)
+}
+
+fn take_pair<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let (&[n0, n1, v0, v1], rest) = bytes.split_first_chunk()?;
+    let (name, rest) = rest.split_at_checked(u16::from_le_bytes([n0, n1]).into())?;
+    let (value, rest) = rest.split_at_checked(u16::from_le_bytes([v0, v1]).into())?;
+    *bytes = rest;
+    Some((name, value))
 }
 
 #[cfg(test)]
@@ -265,6 +276,10 @@ mod tests {
         let new = [("a", "4"), ("c", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let old = encoded(&[("A", "1"), ("b", ""), ("a", "2"), ("c", "3")]);
         assert_eq!(replace(&old, &new), encoded(&[("b", ""), ("a", "4")]));
+        assert_eq!(
+            ["a", "c", "d"].map(|name| find(&old, name)),
+            [Some(&b"1"[..]), Some(&b"3"[..]), None]
+        );
     }
 
     #[test]

@@ -24,7 +24,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
 };
-use tidings_types::name::{CredentialName, TopicName, TopicSource};
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::{ByteGate, Permit, Waiting, section_bytes};
 
@@ -33,7 +33,7 @@ use crate::messages::command_client::CommandClient;
 use crate::messages::to_pubsub::{CommandResult, ToPubSub};
 use crate::shared::Shared;
 use crate::shared::topic_store::StoreReceipt;
-use crate::telemetry::spans::PublishSpans;
+use crate::telemetry::spans::{self, OpenSpans, PublishSpans};
 
 /// Publishes encoded events to the topics of the cluster.
 ///
@@ -161,8 +161,8 @@ impl RawPublisher {
         let spans = self.start_spans(topic, slice::from_ref(event));
         let event = spans.traced_one(event);
         let permit = self.admit(event.encoded_bytes()).await;
-        let pending = spans.record(self.push(topic, &[event], &[check], permit))?;
-        Ok(RawReceipt { pending, spans })
+        let pending = spans.open.record(self.push(topic, &[event], &[check], permit))?;
+        Ok(RawReceipt { pending, spans: spans.open })
     }
 
     /// Submits one event, or returns [`PublishError::Busy`] instead of waiting for admission.
@@ -179,9 +179,9 @@ impl RawPublisher {
         let spans = self.start_spans(topic, slice::from_ref(event));
         let event = spans.traced_one(event);
         let permit = self.inner.gate.try_acquire(event.encoded_bytes());
-        let permit = spans.record(permit.ok_or(PublishError::Busy))?;
-        let pending = spans.record(self.push(topic, &[event], &[check], permit))?;
-        Ok(RawReceipt { pending, spans })
+        let permit = spans.open.record(permit.ok_or(PublishError::Busy))?;
+        let pending = spans.open.record(self.push(topic, &[event], &[check], permit))?;
+        Ok(RawReceipt { pending, spans: spans.open })
     }
 
     /// Publishes all events or none, in order and with consecutive offsets except for duplicates. A
@@ -201,7 +201,7 @@ impl RawPublisher {
     ) -> Result<Vec<StoredEvent>, PublishError> {
         let spans = self.start_spans(topic, events);
         let traced = spans.traced(events);
-        spans.record(self.store_all(topic, traced.as_deref().unwrap_or(events), checks).await)
+        spans.open.record(self.store_all(topic, traced.as_deref().unwrap_or(events), checks).await)
     }
 
     async fn store_all(
@@ -237,7 +237,9 @@ impl RawPublisher {
     ) -> Result<Vec<Duplicate>, PublishError> {
         let spans = self.start_spans(topic, events);
         let traced = spans.traced(events);
-        spans.record(self.store_for_later(topic, traced.as_deref().unwrap_or(events), checks).await)
+        spans
+            .open
+            .record(self.store_for_later(topic, traced.as_deref().unwrap_or(events), checks).await)
     }
 
     async fn store_for_later(
@@ -305,8 +307,10 @@ impl RawPublisher {
 
     /// An event that is copied from a broker was published before, and gets no further span.
     fn start_spans(&self, topic: TopicId, events: &[NewEvent<'_>]) -> PublishSpans {
-        let name = || self.topic_name(topic).filter(|it| it.source() == TopicSource::Publishers);
-        PublishSpans::start(|| name().map(String::from), events)
+        if !spans::is_enabled() || self.inner.shared.topics.is_copy(topic) {
+            return PublishSpans::default();
+        }
+        PublishSpans::start(|| self.topic_name(topic).map(String::from).unwrap_or_default(), events)
     }
 
     async fn admit(&self, n_bytes: usize) -> Permit {
@@ -366,7 +370,7 @@ impl fmt::Debug for RawPublisher {
 #[must_use = "the event is stored only once its receipt resolves to `Ok`"]
 pub struct RawReceipt {
     pending: Pending,
-    spans: PublishSpans,
+    spans: OpenSpans,
 }
 
 enum Pending {

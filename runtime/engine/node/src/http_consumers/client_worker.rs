@@ -148,7 +148,8 @@ impl ClientWorker {
             ((!batches.is_idle()).then(|| Run::new(batches, first_step)), now);
         for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
             let span = self.spans.entry(event.position).or_insert_with(ProcessSpans::new);
-            span.start(|| self.consumer.group.to_string(), &event.topic, &mut event.delivery);
+            let names = || (self.consumer.group.to_string(), event.topic.to_string());
+            span.start(names, &mut event.delivery);
         }
         self.advance(now);
         leased

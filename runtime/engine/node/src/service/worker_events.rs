@@ -247,11 +247,13 @@ impl WorkerEvents {
         None
     }
 
-    #[cold]
     fn start_span(&mut self, delivery: &mut Delivery) {
-        let group = || self.parts.publisher.group_name(self.parts.slot.group);
-        let topic = self.parts.publisher.topic_name(delivery.topic);
-        self.spans.start(group, topic.as_ref().map_or("", TopicName::shown), delivery);
+        let (WorkerParts { publisher, slot, .. }, topic) = (&self.parts, delivery.topic);
+        let names = || {
+            let topic = publisher.topic_name(topic).map(|name| name.shown().to_owned());
+            (publisher.group_name(slot.group), topic.unwrap_or_default())
+        };
+        self.spans.start(names, delivery);
     }
 
     /// Whether the handler gets the event. An event that was given up only goes to a service that

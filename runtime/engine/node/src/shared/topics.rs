@@ -9,7 +9,7 @@ use std::sync::{PoisonError, RwLock};
 use tidings_types::disk_share::DiskShares;
 use tidings_types::effect::Refused;
 use tidings_types::id::TopicId;
-use tidings_types::name::TopicName;
+use tidings_types::name::{TopicName, TopicSource};
 
 use crate::messages::instance_question::VisibleTopic;
 
@@ -46,6 +46,12 @@ impl TopicTable {
 
     pub(crate) fn contains(&self, id: TopicId) -> bool {
         self.read(|inner| inner.names.contains_key(&id))
+    }
+
+    /// Whether the topic has copies of events that a broker stores.
+    pub(crate) fn is_copy(&self, id: TopicId) -> bool {
+        let is_copy = |name: &TopicName| name.source() != TopicSource::Publishers;
+        self.read(|inner| inner.names.get(&id).is_some_and(is_copy))
     }
 
     pub(crate) fn name(&self, id: TopicId) -> Option<TopicName> {

@@ -4,8 +4,10 @@
 //! from these headers, and writes its own context into them. So a handler, its emitted events, a consumer over HTTP and a
 //! bridge continue the trace by passing the headers on.
 //!
-//! Until [`enable`] is called, starting a span only reads one atomic value. All names of attributes are in
-//! this file, because the conventions for messaging are not stable yet.
+//! Until [`enable`] is called, starting a span only reads one atomic value. With an [`EarlySampler`], an unsampled event
+//! gets no span either: its headers only carry that decision.
+//!
+//! All names of attributes are in this file, because the conventions for messaging are not stable yet.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -15,15 +17,19 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use opentelemetry::global::BoxedTracer;
 use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
-use opentelemetry::trace::{SpanBuilder, SpanKind, Status, TraceContextExt};
+use opentelemetry::trace::{
+    SpanBuilder, SpanContext, SpanId, SpanKind, Status, TraceContextExt, TraceId, TraceState,
+};
 use opentelemetry::{Context, KeyValue};
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::headers;
-use tidings_types::limits::SECTION_BYTES_MAX;
+use tidings_types::limits::{EVENT_BYTES_MAX, HEADERS_BYTES_MAX, SECTION_BYTES_MAX};
 use tidings_types::sync::section_bytes;
+
+use crate::telemetry::traceparent::{self, TRACEPARENT, TRACESTATE};
 
 /// Global, as the context of OpenTelemetry and the subscriber of `tracing` are.
 static TRACING: OnceLock<Tracing> = OnceLock::new();
@@ -32,11 +38,27 @@ static EXPORT_ERROR: Mutex<Option<String>> = Mutex::new(None);
 struct Tracing {
     tracer: BoxedTracer,
     propagator: Box<dyn TextMapPropagator + Send + Sync>,
+    sampler: Option<Box<dyn EarlySampler>>,
 }
 
-/// From now on, this process creates spans. Only the first call has an effect.
-pub fn enable(tracer: BoxedTracer, propagator: Box<dyn TextMapPropagator + Send + Sync>) {
-    TRACING.get_or_init(|| Tracing { tracer, propagator });
+/// Tells the decisions of the tracer's sampler before a span is built.
+pub trait EarlySampler: Send + Sync {
+    /// Whether a span of this trace is dropped if its parent is not sampled.
+    fn drops_child_of_unsampled(&self, trace: TraceId) -> bool;
+
+    /// Decides about a new trace, and returns the ids of its first span if it is not sampled. Otherwise the next
+    /// span without a parent that this thread starts begins the trace.
+    fn begin_unsampled_trace(&self) -> Option<(TraceId, SpanId)>;
+}
+
+/// From now on, this process creates spans. Only the first call has an effect. The propagator must implement
+/// W3C Trace Context.
+pub fn enable(
+    tracer: BoxedTracer,
+    propagator: Box<dyn TextMapPropagator + Send + Sync>,
+    sampler: Option<Box<dyn EarlySampler>>,
+) {
+    TRACING.get_or_init(|| Tracing { tracer, propagator, sampler });
 }
 
 /// Whether this process creates spans.
@@ -77,21 +99,66 @@ impl Injector for WrittenHeaders {
     }
 }
 
+/// The encoded headers with which an event passes its trace on.
+#[derive(Debug)]
+enum TracedHeaders {
+    Unchanged,
+    New(Vec<u8>),
+}
+
+impl TracedHeaders {
+    fn apply<'a>(&'a self, event: &NewEvent<'a>) -> NewEvent<'a> {
+        match self {
+            Self::Unchanged => *event,
+            Self::New(headers) => NewEvent { headers, ..*event },
+        }
+    }
+}
+
 impl Tracing {
+    /// The headers for an event whose span would be dropped. `None` if the tracer must be asked. `base` is the
+    /// parent of an event without a context.
+    fn skip_unsampled(&self, base: &Context, encoded: &[u8]) -> Option<TracedHeaders> {
+        let sampler = self.sampler.as_ref()?;
+        let drops_child = |parent: &SpanContext| {
+            parent.is_valid()
+                && !parent.is_sampled()
+                && sampler.drops_child_of_unsampled(parent.trace_id())
+        };
+        if let Some(value) = headers::find(encoded, TRACEPARENT) {
+            return drops_child(&traceparent::parse(value)?).then_some(TracedHeaders::Unchanged);
+        }
+        if base.is_telemetry_suppressed() || headers::find(encoded, TRACESTATE).is_some() {
+            return None;
+        }
+        let (trace, span) = if base.has_active_span() {
+            let span = base.span();
+            let parent = span.span_context();
+            let can_skip = drops_child(parent) && *parent.trace_state() == TraceState::NONE;
+            can_skip.then(|| (parent.trace_id(), parent.span_id()))?
+        } else {
+            sampler.begin_unsampled_trace()?
+        };
+        Some(TracedHeaders::New(traceparent::append_unsampled(encoded, trace, span)))
+    }
+
     /// The context in these encoded headers, or `base` if they have no valid context.
     fn extract(&self, base: Context, encoded: &[u8]) -> Context {
-        if encoded.is_empty() {
-            return base;
+        let Some(value) = headers::find(encoded, TRACEPARENT) else { return base };
+        if headers::find(encoded, TRACESTATE).is_none()
+            && let Some(parent) = traceparent::parse(value)
+        {
+            return base.with_remote_span_context(parent);
         }
         let headers = ReadHeaders(headers::parse(encoded).unwrap_or_default());
         self.propagator.extract_with_context(&base, &headers)
     }
 
     /// Returns encoded headers that have this context instead of their own.
-    fn inject(&self, context: &Context, encoded: &[u8]) -> Vec<u8> {
+    fn inject(&self, context: &Context, encoded: &[u8]) -> TracedHeaders {
         let mut written = WrittenHeaders(Vec::new());
         self.propagator.inject_context(context, &mut written);
-        headers::replace(encoded, &written.0)
+        TracedHeaders::New(headers::replace(encoded, &written.0))
     }
 
     /// Starts the span of an event.
@@ -122,6 +189,26 @@ impl Tracing {
         }
         context
     }
+
+    /// Starts the span of an attempt. In an unsampled trace, the event keeps the context of its publisher.
+    fn start_attempt(
+        &self,
+        (group, topic): (String, String),
+        delivery: &Delivery,
+    ) -> (Context, TracedHeaders) {
+        let parent = self.extract(Context::new(), delivery.event.headers());
+        let context = self.start(SpanKind::Consumer, &topic, &delivery.event.as_new(), &parent);
+        if continues_unsampled_trace(&context, &parent) {
+            return (Context::new(), TracedHeaders::Unchanged);
+        }
+        context.span().set_attributes([
+            KeyValue::new("messaging.consumer.group.name", group),
+            KeyValue::new("messaging.tidings.position", delivery.position().to_string()),
+            KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
+        ]);
+        let headers = self.inject(&context, delivery.event.headers());
+        (context, headers)
+    }
 }
 
 /// Whether a span continues the unsampled trace of its parent, and adds nothing that a later span needs to know.
@@ -141,7 +228,7 @@ fn fail(context: &Context, error_type: &'static str, message: &str) {
 
 /// The span of a caller or of an attempt, as the parent of the spans that a future creates.
 #[derive(Debug)]
-pub struct Parent(Option<Box<Context>>);
+pub struct Parent(Option<Context>);
 
 impl Parent {
     /// The span in the headers of a request. `find` returns the value of a header.
@@ -150,92 +237,109 @@ impl Parent {
             let found = propagator.fields().filter_map(|name| Some((name, find(name)?)));
             propagator.extract_with_context(&Context::new(), &ReadHeaders(found.collect()))
         };
-        Self(TRACING.get().map(extract).map(Box::new))
+        Self(TRACING.get().map(extract))
     }
 
     /// The span of the attempt for which this event was delivered.
     #[inline]
     pub fn of_delivery(delivery: &Delivery) -> Self {
         let extract = |it: &Tracing| it.extract(Context::new(), delivery.event.headers());
-        Self(TRACING.get().map(extract).map(Box::new))
+        Self(TRACING.get().map(extract))
     }
 
     /// Runs a future with this span as the current span.
     pub fn around<F: Future + Unpin>(self, mut future: F) -> impl Future<Output = F::Output> {
-        poll_fn(move |ctx| {
-            let _current = self.0.as_deref().map(|context| context.clone().attach());
-            Pin::new(&mut future).poll(ctx)
-        })
+        poll_fn(move |ctx| self.in_scope(|| Pin::new(&mut future).poll(ctx)))
+    }
+
+    /// Calls a function with this span as the current span.
+    pub fn in_scope<T>(&self, call: impl FnOnce() -> T) -> T {
+        let _current = self.0.clone().map(Context::attach);
+        call()
     }
 }
 
-/// The `publish` spans of the events of one request. They end when it is dropped.
-#[derive(Debug)]
-pub struct PublishSpans(Option<Box<Publishing>>);
-
-#[derive(Debug)]
-struct Publishing {
-    spans: Vec<Context>,
+/// The `publish` spans of the events of one request, and the headers that name them.
+#[derive(Debug, Default)]
+pub struct PublishSpans {
+    pub(crate) open: OpenSpans,
     /// For each event. Empty if the events would then break a limit: tracing must not make a request fail.
-    headers: Vec<Vec<u8>>,
+    headers: Vec<TracedHeaders>,
 }
 
 impl PublishSpans {
-    /// Starts a span for each event, unless `topic` returns no name.
+    /// Starts a span for each sampled event. `topic` returns the name of their topic.
     #[inline]
-    pub fn start(topic: impl FnOnce() -> Option<String>, events: &[NewEvent<'_>]) -> Self {
-        TRACING.get().map_or(Self(None), |tracing| Self::start_with(tracing, topic(), events))
+    pub fn start(topic: impl Fn() -> String, events: &[NewEvent<'_>]) -> Self {
+        TRACING
+            .get()
+            .map_or_else(Self::default, |tracing| Self::start_with(tracing, &topic, events))
     }
 
-    #[cold]
-    fn start_with(tracing: &Tracing, topic: Option<String>, events: &[NewEvent<'_>]) -> Self {
-        let Some(topic) = topic else { return Self(None) };
+    fn start_with(tracing: &Tracing, topic: &dyn Fn() -> String, events: &[NewEvent<'_>]) -> Self {
+        let (current, mut open) = (Context::current(), Vec::new());
         let start = |event: &NewEvent<'_>| {
-            let parent = tracing.extract(Context::current(), event.headers);
-            let span = tracing.start(SpanKind::Producer, &topic, event, &parent);
-            let headers = tracing.inject(&span, event.headers);
-            (span, headers)
+            tracing.skip_unsampled(&current, event.headers).unwrap_or_else(|| {
+                let parent = tracing.extract(current.clone(), event.headers);
+                let span = tracing.start(SpanKind::Producer, &topic(), event, &parent);
+                let headers = tracing.inject(&span, event.headers);
+                open.push(span);
+                headers
+            })
         };
-        let (spans, mut headers): (_, Vec<_>) = events.iter().map(start).unzip();
-        let traced = with_headers(events, &headers);
-        if traced.iter().any(|it| it.check().is_err()) || SECTION_BYTES_MAX < section_bytes(&traced)
-        {
+        let mut headers: Vec<_> = events.iter().map(start).collect();
+        if !has_room(events, &headers) {
             headers.clear();
         }
-        Self(Some(Box::new(Publishing { spans, headers })))
+        Self { open: OpenSpans(open), headers }
     }
 
     /// The events with the context of their spans in their headers. `None` if they stay as they are.
     #[inline]
     pub fn traced<'a>(&'a self, events: &[NewEvent<'a>]) -> Option<Vec<NewEvent<'a>>> {
-        let publishing = self.0.as_ref().filter(|it| !it.headers.is_empty())?;
-        Some(with_headers(events, &publishing.headers))
+        let traced = self.headers.iter().zip(events).map(|(headers, event)| headers.apply(event));
+        (!self.headers.is_empty()).then(|| traced.collect())
     }
 
     /// As [`PublishSpans::traced`], for the only event of a request.
     #[inline]
     pub fn traced_one<'a>(&'a self, event: &NewEvent<'a>) -> NewEvent<'a> {
-        let headers = self.0.as_ref().and_then(|it| it.headers.first());
-        NewEvent { headers: headers.map_or(event.headers, Vec::as_slice), ..*event }
+        self.headers.first().map_or(*event, |headers| headers.apply(event))
     }
+}
 
+/// Whether the events of a request keep all limits with these headers.
+fn has_room(events: &[NewEvent<'_>], headers: &[TracedHeaders]) -> bool {
+    let mut n_bytes = section_bytes(events);
+    for (event, headers) in events.iter().zip(headers) {
+        let traced = headers.apply(event);
+        if HEADERS_BYTES_MAX < traced.headers.len() || EVENT_BYTES_MAX < traced.encoded_bytes() {
+            return false;
+        }
+        n_bytes = n_bytes + traced.headers.len() - event.headers.len();
+    }
+    n_bytes <= SECTION_BYTES_MAX
+}
+
+/// The `publish` spans that wait for the result of their request. They end when it is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct OpenSpans(Vec<Context>);
+
+impl OpenSpans {
     /// Marks the spans as failed if the result is an error, and returns the result.
     ///
     /// # Errors
     /// The given error.
     pub(crate) fn record<T, E: Display>(&self, result: Result<T, E>) -> Result<T, E> {
-        if let (Some(publishing), Err(error)) = (&self.0, &result) {
-            publishing.spans.iter().for_each(|span| fail(span, "_OTHER", &error.to_string()));
+        if let Err(error) = &result {
+            self.0.iter().for_each(|span| fail(span, "_OTHER", &error.to_string()));
         }
         result
     }
 }
 
-fn with_headers<'a>(events: &[NewEvent<'a>], headers: &'a [Vec<u8>]) -> Vec<NewEvent<'a>> {
-    events.iter().zip(headers).map(|(event, headers)| NewEvent { headers, ..*event }).collect()
-}
-
-/// The `process` spans of the running events of one worker, in the order in which they have started.
+/// The `process` spans of the running events of one worker, in the order in which they have started. An
+/// unsampled event has an empty context.
 #[derive(Debug)]
 pub(crate) struct ProcessSpans(VecDeque<Context>);
 
@@ -244,30 +348,24 @@ impl ProcessSpans {
         Self(VecDeque::new())
     }
 
-    /// Starts the span of an attempt, and writes its context into the headers of the delivered event. In an
-    /// unsampled trace, the event keeps the context of its publisher.
+    /// Starts the span of an attempt, and writes its context into the headers of the delivered event. `names`
+    /// returns the names of the group and the topic.
     pub(crate) fn start(
         &mut self,
-        group: impl FnOnce() -> String,
-        topic: &str,
+        names: impl FnOnce() -> (String, String),
         delivery: &mut Delivery,
     ) {
         let Some(tracing) = TRACING.get() else { return };
         // A worker's task belongs to no trace.
-        let parent = tracing.extract(Context::new(), delivery.event.headers());
-        let context = tracing.start(SpanKind::Consumer, topic, &delivery.event.as_new(), &parent);
-        if context.span().is_recording() {
-            context.span().set_attributes([
-                KeyValue::new("messaging.consumer.group.name", group()),
-                KeyValue::new("messaging.tidings.position", delivery.position().to_string()),
-                KeyValue::new("messaging.tidings.attempt", i64::from(delivery.attempt)),
-            ]);
-        }
-        if !continues_unsampled_trace(&context, &parent) {
-            let headers = tracing.inject(&context, delivery.event.headers());
-            if let Some(event) = delivery.event.with_headers(&headers) {
-                delivery.event = event;
-            }
+        let (context, headers) =
+            match tracing.skip_unsampled(&Context::new(), delivery.event.headers()) {
+                Some(headers) => (Context::new(), headers),
+                None => tracing.start_attempt(names(), delivery),
+            };
+        if let TracedHeaders::New(headers) = headers
+            && let Some(event) = delivery.event.with_headers(&headers)
+        {
+            delivery.event = event;
         }
         self.0.push_back(context);
     }
@@ -275,7 +373,7 @@ impl ProcessSpans {
     /// Ends the oldest span.
     #[inline]
     pub(crate) fn end(&mut self, result: &DeliveryResult) {
-        if let Some(context) = self.0.pop_front() {
+        if let Some(context) = self.0.pop_front().filter(Context::has_active_span) {
             record_outcome(&context, result);
         }
     }
