@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs the fuzz targets, one after the other; one line a target. Needs nightly and cargo-fuzz. There is
-# no unsafe code to watch, so no sanitizer slows them down.
+# Runs the fuzz targets, one after the other; one line a target. Needs nightly and cargo-fuzz. They reach
+# no unsafe code of ours, so no sanitizer slows them down.
 #
 #   tests/fuzz/run.sh SECONDS [TARGET…]
 #

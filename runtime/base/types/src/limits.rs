@@ -116,7 +116,7 @@ pub const SEGMENTS_PREPARED: usize = 2;
 pub const WRITE_BYTES_MAX: usize = 8 * MIB;
 /// Bytes that recovery zeroes after the end of the log.
 pub const RECOVERY_ZERO_BYTES: u64 = 16 * MIB as u64;
-/// Size of the newest entries that are kept in memory.
+/// The memory for the newest entries, with the overhead of each entry and block.
 pub const TAIL_BYTES_MAX: usize = 64 * MIB;
 /// Part of the tail that may be pinned, because it is not yet persisted and applied.
 pub const TAIL_PINNED_BYTES_MAX: usize = 32 * MIB;

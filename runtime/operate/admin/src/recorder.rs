@@ -31,6 +31,9 @@ mod recent_durations;
 pub(crate) mod recent_rate;
 pub(crate) mod waiting_events;
 
+/// The labels of outcomes in metrics.
+const OUTCOMES: [&str; 5] = ["done", "skipped", "ignored", "failed", "dead"];
+
 /// The observer of a node. It exists before the node starts, so that it misses nothing, and is then
 /// given to [`Admin::start`](crate::admin::Admin::start).
 #[derive(Debug, Default)]
@@ -52,7 +55,9 @@ impl Observer for Recorder {
             }
             Note::Delivery(Notice::Outcomes { group, member, worker, outcomes }) => {
                 self.record_attempts(*group, (*member, *worker), outcomes, clock);
-                self.count_outcomes(&group_text(*group), outcomes);
+                let name = group_text(*group);
+                self.count_outcomes(&name, outcomes);
+                lock(&self.deliveries).of(*group).metric_label = name;
             }
             Note::Delivery(Notice::Paused { group, reason }) => {
                 self.paused(*group, &group_text(*group), reason, clock.wall_ms())
@@ -87,7 +92,7 @@ impl Recorder {
             Effect::DuplicateEmitted { group, topic, ref event } => {
                 lock(&self.deliveries).of(group).duplicates.add(topic, event, clock.now())
             }
-            Effect::GroupRemoved { group } => lock(&self.deliveries).remove(group),
+            Effect::GroupRemoved { group } => self.remove_group(group),
             Effect::Paused { group, is_paused: true } => {
                 let reason = operator_pause(&group_text(group));
                 let pause = Pause { reason, since_ms: Some(clock.wall_ms()) };
@@ -97,6 +102,15 @@ impl Recorder {
                 lock(&self.deliveries).of(group).pauses.remove(&PauseCause::Operator);
             }
             _ => {}
+        }
+    }
+
+    fn remove_group(&self, group: GroupId) {
+        let Some(record) = lock(&self.deliveries).remove(group) else { return };
+        for outcome in OUTCOMES {
+            let labels = OutcomeLabel { group: record.metric_label.clone(), outcome };
+            self.metrics.attempts.remove(&labels);
+            self.metrics.handler_seconds.remove(&labels);
         }
     }
 
@@ -161,7 +175,7 @@ impl Recorder {
     }
 
     fn count_outcomes(&self, group: &str, outcomes: &[Outcome]) {
-        for label in ["done", "skipped", "ignored", "failed", "dead"] {
+        for label in OUTCOMES {
             let has_label = |outcome: &&Outcome| {
                 outcome_text(&outcome.result).is_some_and(|(text, _)| text == label)
             };

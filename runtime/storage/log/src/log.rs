@@ -30,6 +30,12 @@ use crate::write_job::{Persisted, Reset, WriteJob};
 /// Precision of [`Log::bytes_since_checkpoint`].
 const MARK_EVERY_BYTES: u64 = 1 << 20;
 
+/// The memory of an entry in the tail beside its frame: its place in a queue that can be half empty, and the rest
+/// of its allocation. For single small events, the overheads are larger than the frames.
+const ENTRY_OVERHEAD_BYTES: usize = 2 * size_of::<TailEntry>() + 64;
+/// The same for each block of its events.
+const BLOCK_OVERHEAD_BYTES: usize = 2 * size_of::<Block>() + 64;
+
 /// Positions of consecutive entries.
 struct Replayed {
     first: LogIndex,
@@ -40,6 +46,8 @@ struct TailEntry {
     entry: Entry,
     /// `None` until the entry is persisted.
     position: Option<Position>,
+    /// The memory of the entry and of its blocks.
+    n_bytes: usize,
 }
 
 /// Initial state of a [`Log`].
@@ -121,6 +129,7 @@ impl Log {
             self.truncate(first.index);
         }
         for entry in &entries {
+            self.terms.put(entry.index, entry.term);
             self.push(entry.clone(), None);
             self.appended_bytes += entry_bytes(entry) as u64;
             let marked = self.marks.back().map_or(self.checkpoint_bytes, |&(_, n_bytes)| n_bytes);
@@ -153,14 +162,24 @@ impl Log {
         let n_kept = index.get().checked_sub(self.tail_first().get());
         let n_kept = n_kept.expect("all unapplied entries are in the tail");
         for tail_entry in self.tail.drain(n_kept as usize..) {
-            self.tail_bytes -= entry_bytes(&tail_entry.entry);
+            self.tail_bytes -= tail_entry.n_bytes;
         }
     }
 
     fn push(&mut self, entry: Entry, position: Option<Position>) {
-        self.terms.put(entry.index, entry.term);
-        self.tail_bytes += entry_bytes(&entry);
-        self.tail.push_back(TailEntry { entry, position });
+        let n_bytes = entry_bytes(&entry) + ENTRY_OVERHEAD_BYTES;
+        self.tail_bytes += n_bytes;
+        self.tail.push_back(TailEntry { entry, position, n_bytes });
+    }
+
+    /// Counts the memory of a block for its entry, if that is in the tail. The block has `extra_bytes` of events
+    /// outside the entry's data.
+    fn count_block(&mut self, index: LogIndex, extra_bytes: usize) {
+        let idx = index.get().checked_sub(self.tail_first().get());
+        if let Some(tail_entry) = idx.and_then(|idx| self.tail.get_mut(idx as usize)) {
+            tail_entry.n_bytes += BLOCK_OVERHEAD_BYTES + extra_bytes;
+            self.tail_bytes += BLOCK_OVERHEAD_BYTES + extra_bytes;
+        }
     }
 
     /// Index of the first entry in the tail, or of the next entry if the tail is empty.
@@ -200,8 +219,7 @@ impl Log {
         for entry in entries {
             let position = self.position(entry.index);
             assert_eq!(self.terms.term(entry.index), Some(entry.term));
-            self.tail_bytes += entry_bytes(&entry);
-            self.tail.push_back(TailEntry { entry, position });
+            self.push(entry, position);
         }
     }
 
@@ -218,7 +236,7 @@ impl Log {
             while let Some(tail_entry) =
                 pop_front_if(&mut self.tail, |tail_entry| tail_entry.entry.index <= index)
             {
-                self.tail_bytes -= entry_bytes(&tail_entry.entry);
+                self.tail_bytes -= tail_entry.n_bytes;
             }
             self.shared.events().tail.evict(index);
             self.terms.purge((index, term));
@@ -268,7 +286,7 @@ impl Log {
                 tail_entry.position.is_some() && tail_entry.entry.index <= self.applied
             };
             let Some(tail_entry) = pop_front_if(&mut self.tail, is_free) else { break };
-            self.tail_bytes -= entry_bytes(&tail_entry.entry);
+            self.tail_bytes -= tail_entry.n_bytes;
             evicted = Some(tail_entry.entry.index);
         }
         if let Some(through) = evicted {
@@ -299,6 +317,7 @@ impl Log {
     /// # Panics
     /// If the entry is not persisted.
     pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
+        self.count_block(accepted.index, 0);
         let position = self.position(accepted.index).expect("only persisted entries are applied");
         let section = SectionLocation {
             first: accepted.offset_range.first,

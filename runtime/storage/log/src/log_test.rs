@@ -89,6 +89,23 @@ fn tail_is_limited_but_keeps_unapplied_entries() {
     assert_eq!(log.entry(index(41)), None);
 }
 
+/// Entries with single small events need more memory for their bookkeeping than for their data.
+#[test]
+fn the_limit_of_the_tail_covers_the_overhead_of_small_entries() {
+    let (disk, mut model) = (MemoryDisk::new(), Model::default());
+    let options = LogOptions { tail_bytes_max: 8192, ..LogOptions::small(SEGMENT) };
+    let OpenedLog { mut log, mut writer, .. } = start_with(&disk, options).unwrap();
+    let entries: Vec<Entry> = (1..=60).map(|number| events(number, &[(1, 1), (2, 1)])).collect();
+    write(&mut log, &mut writer, entries.clone(), None).unwrap();
+    for entry in &entries {
+        model.apply(&mut log, entry);
+    }
+    let kept = (1..=60).filter_map(|number| log.entry(index(number)));
+    let overhead = size_of::<Entry>() + 2 * size_of::<crate::block::Block>();
+    let n_bytes: usize = kept.map(|entry| entry.data.len() + overhead).sum();
+    assert!((2048..=8192).contains(&n_bytes), "{n_bytes}");
+}
+
 /// A read must start with the requested event and stop near the limit, even if the limit is tiny.
 #[test]
 fn reads_are_limited_and_contain_the_requested_event() {

@@ -194,6 +194,16 @@ impl Metrics {
         }
     }
 
+    /// Removes the counters of a group that was removed.
+    pub(crate) fn remove_group(&self, group: String) {
+        let label = GroupLabel { group };
+        for counters in
+            [&self.dead_letters, &self.lost_events, &self.child_restarts, &self.handlers_blocked]
+        {
+            counters.remove(&label);
+        }
+    }
+
     pub(crate) fn encode(&self) -> String {
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("writing to a string does not fail");

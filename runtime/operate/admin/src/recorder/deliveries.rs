@@ -25,6 +25,8 @@ pub(crate) struct GroupRecord {
     pub(crate) cycles: Cycles,
     pub(crate) duplicates: EmittedDuplicates,
     pub(crate) waiting: WaitingEvents,
+    /// The name under which its attempts are counted. The node has forgotten it when it reports the removal.
+    pub(crate) metric_label: String,
 }
 
 /// Why delivery to a group is paused. Several causes can hold at once; causes that need an operator
@@ -131,8 +133,8 @@ impl Deliveries {
     }
 
     /// Forgets a group that was removed.
-    pub(crate) fn remove(&mut self, group: GroupId) {
-        self.0.remove(&group);
+    pub(crate) fn remove(&mut self, group: GroupId) -> Option<GroupRecord> {
+        self.0.remove(&group)
     }
 
     /// Forgets the state that only the leader has, because this process no longer leads.

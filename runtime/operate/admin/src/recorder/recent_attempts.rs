@@ -13,6 +13,9 @@ use tidings_types::offset::Offset;
 
 use crate::lock::lock;
 
+/// The error texts of all records. With longer texts, the ring has fewer records.
+const MESSAGES_BYTES_MAX: usize = 8 << 20;
+
 /// One attempt to handle an event.
 #[derive(Clone, Debug)]
 pub(crate) struct AttemptRecord {
@@ -31,20 +34,35 @@ pub(crate) struct AttemptRecord {
     pub(crate) message: Option<Box<str>>,
 }
 
+impl AttemptRecord {
+    fn message_bytes(&self) -> usize {
+        self.message.as_deref().map_or(0, str::len)
+    }
+}
+
 /// A ring buffer of attempts, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct RecentAttempts {
-    ring: Mutex<VecDeque<AttemptRecord>>,
+    ring: Mutex<Ring>,
+}
+
+#[derive(Debug, Default)]
+struct Ring {
+    records: VecDeque<AttemptRecord>,
+    messages_bytes: usize,
 }
 
 impl RecentAttempts {
     pub(crate) fn record(&self, attempts: impl Iterator<Item = AttemptRecord>) {
-        let mut ring = lock(&self.ring);
+        let Ring { records, messages_bytes } = &mut *lock(&self.ring);
         for attempt in attempts {
-            if ring.len() == RECENT_ATTEMPTS_MAX {
-                ring.pop_front();
+            *messages_bytes += attempt.message_bytes();
+            while (records.len() == RECENT_ATTEMPTS_MAX || MESSAGES_BYTES_MAX < *messages_bytes)
+                && let Some(oldest) = records.pop_front()
+            {
+                *messages_bytes -= oldest.message_bytes();
             }
-            ring.push_back(attempt);
+            records.push_back(attempt);
         }
     }
 
@@ -53,9 +71,36 @@ impl RecentAttempts {
         let is_of_event =
             |attempt: &&AttemptRecord| (attempt.topic, attempt.offset) == (topic, offset);
         let ring = lock(&self.ring);
-        let recent = ring.iter().rev().take_while(|attempt| since_ms <= attempt.at_ms);
+        let recent = ring.records.iter().rev().take_while(|attempt| since_ms <= attempt.at_ms);
         let mut found: Vec<_> = recent.filter(is_of_event).cloned().collect();
         found.reverse();
         found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::limits::MESSAGE_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn long_error_texts_displace_the_oldest_attempts() {
+        let (attempts, topic) = (RecentAttempts::default(), TopicId::new(1));
+        let n_fitting = (MESSAGES_BYTES_MAX / MESSAGE_BYTES_MAX) as u64;
+        attempts.record((0..=n_fitting).map(|offset| AttemptRecord {
+            group: GroupId::new(1),
+            topic,
+            offset: Offset::new(offset),
+            attempt: 1,
+            node: NodeId::new(1),
+            worker: WorkerId::new(1),
+            at_ms: 0,
+            duration: Duration::ZERO,
+            outcome: "failed",
+            message: Some("x".repeat(MESSAGE_BYTES_MAX).into()),
+        }));
+        let n_found = |offset| attempts.of(topic, Offset::new(offset), 0).len();
+        assert_eq!([0, 1, n_fitting].map(n_found), [0, 1, 1]);
     }
 }

@@ -128,6 +128,7 @@ impl Shared {
                     self.schemas.invalidate();
                 }
                 Effect::GroupRemoved { group } => {
+                    self.metrics.remove_group(self.groups.name_of(*group));
                     self.groups.remove(*group);
                     self.schemas.invalidate();
                 }
