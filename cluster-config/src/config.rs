@@ -205,6 +205,9 @@ pub struct RetentionConfig {
     /// stateful or paused.
     #[serde(with = "value")]
     pub idle_group: Duration,
+    /// Older events move from the log to the archive, where they are compressed better, and can be compacted.
+    #[serde(with = "value")]
+    pub archive_after: Duration,
 }
 
 /// Logging of the process.
@@ -561,7 +564,7 @@ impl Default for DeliveryConfig {
 impl Default for RetentionConfig {
     fn default() -> Self {
         let week = 7 * DAY;
-        Self { age: week, bytes: 0, idle_group: week }
+        Self { age: week, bytes: 0, idle_group: week, archive_after: Duration::from_secs(3_600) }
     }
 }
 

@@ -13,6 +13,7 @@ const TOKEN_BYTES_MIN: usize = 16;
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const TIMEOUT_MIN: Duration = Duration::from_millis(10);
 const RETENTION_AGE_MIN: Duration = Duration::from_secs(60);
+const ARCHIVE_AFTER_MIN: Duration = Duration::from_secs(1);
 const PARTITIONS_MAX: u16 = 256;
 /// A group caches waiting events in an eighth of the pool, and the largest event must fit there.
 const DELIVERY_BYTES_MIN: u64 = 8 * EVENT_BYTES_MAX as u64;
@@ -69,6 +70,11 @@ pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
         "retention.age",
         retention.age >= RETENTION_AGE_MIN,
         too_short(retention.age, RETENTION_AGE_MIN),
+    );
+    check(
+        "retention.archive_after",
+        retention.archive_after >= ARCHIVE_AFTER_MIN,
+        too_short(retention.archive_after, ARCHIVE_AFTER_MIN),
     );
     check(
         "retention.bytes",

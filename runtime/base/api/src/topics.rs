@@ -11,6 +11,9 @@ pub struct TopicInfo {
     pub start: u64,
     /// The offset of the next event.
     pub end: u64,
+    /// The retained events. Compacted and erased events stop counting soon after their bytes are removed.
+    #[serde(default)]
+    pub events: u64,
     /// Size of the retained events in bytes.
     #[serde(default)]
     pub bytes: u64,
@@ -47,6 +50,9 @@ pub struct RetentionInfo {
     pub bytes: Option<u64>,
     /// The setting `retention.bytes`, if the topic shares that limit with other topics.
     pub shared_bytes: Option<u64>,
+    /// Whether settled events are removed once their key has a newer event.
+    #[serde(default)]
+    pub compact: bool,
 }
 
 /// A topic with new settings, and the events that these settings delete at once.
@@ -79,6 +85,9 @@ pub struct TopicSettings {
     pub bytes: Option<String>,
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Overrun>))]
     pub overrun: Option<String>,
+    /// Whether settled events are removed once their key has a newer event. Then only the topic's own `age` and
+    /// `bytes` apply.
+    pub compact: Option<bool>,
 }
 
 /// How retention treats events that a group has not settled.

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::TopicId;
+use crate::offset::Offset;
+
 /// An age that no event reaches.
 pub const FOREVER: Duration = Duration::MAX;
 /// How long a loss of unhandled events is a problem.
@@ -20,11 +23,14 @@ pub struct Retention {
     pub bytes: u64,
     /// A group no longer holds back an event that has waited for a member for this time.
     pub idle_group: Duration,
+    /// Older events move from the log to the archive, which compresses them better.
+    pub archive_after: Duration,
 }
 
 impl Retention {
     /// Nothing is deleted.
-    pub const FOREVER: Self = Self { age: FOREVER, bytes: 0, idle_group: FOREVER };
+    pub const FOREVER: Self =
+        Self { age: FOREVER, bytes: 0, idle_group: FOREVER, archive_after: FOREVER };
     /// Every settled event is deleted.
     pub const NONE: Self = Self { age: Duration::ZERO, ..Self::FOREVER };
 }
@@ -32,17 +38,45 @@ impl Retention {
 /// The settings of one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRetention {
-    /// Older events are deleted; `None` for [`Retention::age`].
+    /// Older events are deleted; `None` for the [default](TopicRetention::age_in).
     pub age: Option<Duration>,
     /// The size limit of the topic, beyond which its oldest events are deleted; `None` for no limit.
     pub bytes: Option<u64>,
     /// Whether these limits also delete events that a group has not settled.
     pub drops: bool,
+    /// Whether settled events are removed once their key has a newer event.
+    pub compacts: bool,
 }
 
 impl TopicRetention {
     /// Whether [`Retention::bytes`] applies to the topic.
     pub const fn shares_bytes(&self) -> bool {
-        self.age.is_none() && self.bytes.is_none()
+        self.age.is_none() && self.bytes.is_none() && !self.compacts
     }
+
+    /// The age at which events are deleted. A compacted topic has no limits but its own, because its oldest event
+    /// can be the current value of a key.
+    pub fn age_in(&self, cluster: &Retention) -> Duration {
+        self.age.unwrap_or(if self.compacts { FOREVER } else { cluster.age })
+    }
+}
+
+/// The size of the events at consecutive offsets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventsSize {
+    /// The offsets without the gaps.
+    pub n_events: u64,
+    /// Bytes on the disk.
+    pub stored_bytes: u64,
+    pub uncompressed_bytes: u64,
+}
+
+/// The size of a topic in the archive of a leader.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchivedSize {
+    pub topic: TopicId,
+    /// The end of the topic at the last purge.
+    pub end: Offset,
+    /// Consecutive parts up to `end`, each with its first offset.
+    pub parts: Vec<(Offset, EventsSize)>,
 }

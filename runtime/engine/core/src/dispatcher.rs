@@ -44,6 +44,7 @@ mod dead_letters_test;
 mod erasure;
 mod event_history;
 mod event_types;
+mod gaps;
 mod group;
 mod group_members;
 mod handler_speed;

@@ -43,7 +43,7 @@ pub struct EventRead {
 /// The result of an [`EventRead`].
 #[derive(Clone, Debug)]
 pub(crate) enum ReadResult {
-    /// Consecutive blocks. The first block starts at or before the requested offset.
+    /// Consecutive blocks, which can be gaps. The first block starts at or before the requested offset.
     Blocks(Vec<Block>),
     /// There is no event at or after the requested offset.
     End,

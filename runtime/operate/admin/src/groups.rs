@@ -356,9 +356,7 @@ impl Admin {
     }
 
     async fn first_unsettled_ms(&self, subscription: &SubscriptionView) -> Option<u64> {
-        let first =
-            self.reader.stored_event_at(subscription.topic, subscription.floor).await.ok()??;
-        Some(first.stored_ms)
+        self.reader.stored_ms_at(subscription.topic, subscription.floor).await.ok()?
     }
 
     /// Says when a group without members stops keeping its oldest unsettled event, which has this age.

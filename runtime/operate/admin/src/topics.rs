@@ -147,6 +147,7 @@ impl Admin {
             name: topic.name.to_string(),
             start: topic.start.get(),
             end: topic.end.get(),
+            events: topic.n_events,
             broker: self.reader.address_of(&topic.name).map(str::to_owned),
             bytes: topic.n_bytes,
             retention: retention_info(&topic.retention, &cluster),
@@ -160,10 +161,11 @@ impl Admin {
 }
 
 fn retention_info(own: &TopicRetention, cluster: &Retention) -> RetentionInfo {
-    let age = own.age.unwrap_or(cluster.age);
+    let age = own.age_in(cluster);
     RetentionInfo {
         age: if age == FOREVER { "forever".to_owned() } else { show_duration(age) },
-        is_default_age: own.age.is_none(),
+        is_default_age: own.age.is_none() && !own.compacts,
+        compact: own.compacts,
         bytes: own.bytes,
         shared_bytes: (own.shares_bytes() && cluster.bytes != 0).then_some(cluster.bytes),
     }

@@ -111,7 +111,7 @@ export function topicsPage() {
                 ),
                 h('td.number', rate(topic.published_per_second)),
                 h('td.wide-only', chart(past[topic.name])),
-                h('td.number', number(topic.end - topic.start)),
+                h('td.number', number(topic.events)),
                 h('td.number.wide-only', bytes(topic.bytes)),
                 h('td.soft.wide-only', kept(topic.retention)),
                 h('td.soft.wide-only', topic.publishers.map(clientName).join(', ') || '–'),
@@ -135,8 +135,9 @@ export function topicsPage() {
 }
 
 /** The limits of a topic; the first one that is reached deletes events. */
-function kept({ age, bytes: own, shared_bytes: shared }) {
-  const time = age === 'forever' ? age : `for ${age}`;
+function kept({ age, bytes: own, shared_bytes: shared, compact }) {
+  const span = age === 'forever' ? age : `for ${age}`;
+  const time = compact ? `${span}, compacted` : span;
   if (own !== null) return `${time}, up to ${bytes(own)}`;
   return shared === null ? time : `${time}, in ${bytes(shared)} with other topics`;
 }
@@ -183,7 +184,7 @@ export function topicPage(name) {
       h('h1', name),
       h(
         'span.soft',
-        `${rate(topic.published_per_second)}, ${count(topic.end - topic.start, 'event')}, ${bytes(topic.bytes)}, kept ${kept(topic.retention)}`,
+        `${rate(topic.published_per_second)}, ${count(topic.events, 'event')}, ${bytes(topic.bytes)}, kept ${kept(topic.retention)}`,
       ),
       h(
         'div.actions',

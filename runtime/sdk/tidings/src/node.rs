@@ -338,7 +338,7 @@ async fn start_node(
     services: Vec<ServiceSpec>,
     extensions: Vec<Extension>,
 ) -> Result<(RunningNode, Arc<Admin>)> {
-    let RetentionConfig { age, bytes, idle_group } = config.retention;
+    let RetentionConfig { age, bytes, idle_group, archive_after } = config.retention;
     let node = config.node.id;
     let cluster = &config.cluster;
     let cluster = cluster.own_address(node).map(|address| ClusterOptions {
@@ -356,7 +356,7 @@ async fn start_node(
         relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
         drain_timeout: config.node.drain_timeout,
         payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
-        retention: Retention { age, bytes, idle_group },
+        retention: Retention { age, bytes, idle_group, archive_after },
         scrub_interval: config.node.scrub_interval,
         observer: Arc::<Recorder>::clone(&recorder),
         ..NodeOptions::new(&config.node.data_dir)

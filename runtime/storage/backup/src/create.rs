@@ -2,11 +2,14 @@
 //!
 //! The cluster does not wait for a backup. If retention deletes events before they are copied, a newer state is
 //! taken, which no longer retains them. The next pass copies only the events that were published meanwhile.
+//! A newer state is also taken after gaps were copied: compaction may have removed their events in favour of events, or
+//! because of acks, that the older state does not have.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
 use bytes::Bytes;
-use tidings_log::{ArchiveFile, ArchiveSet, Identity};
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Identity};
 use tidings_replica::{CommitMark, StateExport};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
@@ -80,8 +83,21 @@ pub fn create<S: Source>(
                 return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
             }
         }
+        let known: BTreeSet<_> = copy.files.iter().filter(ArchiveName::has_gaps).collect();
         gap = copy.copy_events(source, &export, &state)?;
-        if gap.is_none() {
+        // The first pass is long, so a topic may have become compacted during it.
+        let may_compact =
+            |topic| n_passes == 1 || state.topic(topic).is_some_and(|it| it.retention.compacts);
+        let compacted = copy
+            .files
+            .iter()
+            .find(|it| it.has_gaps() && !known.contains(it) && may_compact(it.topic));
+        if let Some(file) = compacted.filter(|_| PASSES_MAX <= n_passes) {
+            return Err(
+                BackupError::TooSlow { topic: topic_text(&state, file.topic), n_passes }.into()
+            );
+        }
+        if gap.is_none() && compacted.is_none() {
             return Ok(copy.finish(&export, &state, options)?);
         }
         before = Some((export.cluster.to_string(), export.mark));

@@ -6,6 +6,9 @@
 //! ```
 //!
 //! Invariant: before entries are purged or replaced by a snapshot, durable files have all their retained events.
+//!
+//! Compaction and erasures [rewrite](Archive::rewrite) files. The new file is durable before the old file is removed,
+//! and their names tell which one is newer. So a crash needs no repair.
 
 use std::io;
 use std::ops::Range;
@@ -13,11 +16,13 @@ use std::ops::Range;
 use tidings_types::id::TopicId;
 use tidings_types::limits::{ARCHIVE_FILE_BYTES, READ_STEP_BYTES};
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::retention::EventsSize;
 
 use crate::archive_file::ArchiveFile;
 use crate::archive_index::{self, DIR, TopicStarts};
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
+use crate::damage::Read;
 use crate::error::ReadError;
 use crate::maintenance::check_free_space;
 use crate::reader::Reader;
@@ -25,11 +30,13 @@ use crate::small_file;
 
 /// A smaller file is joined with the events after it, so that a quiet topic has few files.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
+/// The same for files that are rewritten. Both sizes count uncompressed bytes.
+const SMALL_REWRITTEN_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 2 << 20 };
 
 /// The archive of a log; clones share it.
 #[derive(Clone)]
 pub struct Archive {
-    reader: Reader,
+    pub(crate) reader: Reader,
 }
 
 impl Reader {
@@ -38,7 +45,7 @@ impl Reader {
     }
 
     /// The first of these events as a file for a peer or a backup: at least one block, and further blocks up to
-    /// `max_bytes`. The call waits for the disk.
+    /// `max_bytes` uncompressed bytes. The call waits for the disk.
     ///
     /// # Errors
     /// [`ReadError::Purged`] if this node does not have the first event, or as [`Reader::read`].
@@ -48,26 +55,24 @@ impl Reader {
         events: Range<Offset>,
         max_bytes: usize,
     ) -> Result<ArchiveFile, ReadError> {
-        let blocks = self.read_while(topic, events.start, max_bytes, |block| {
-            block.offset_range.first < events.end
-        })?;
+        let blocks = self.read_while(topic, events.clone(), max_bytes, |_| true)?;
         if blocks.is_empty() {
             return Err(ReadError::Purged { offset: events.start, start: events.end });
         }
         Ok(ArchiveFile::encode(&blocks))
     }
 
-    /// Consecutive blocks from `from` on. They end at a gap, at `max_bytes`, or before an unwanted block.
+    /// Consecutive blocks at these offsets. They end where events are missing, at `max_bytes`, or before an unwanted block.
     fn read_while(
         &self,
         topic: TopicId,
-        from: Offset,
+        offsets: Range<Offset>,
         max_bytes: usize,
         is_wanted: impl Fn(&Block) -> bool,
     ) -> Result<Vec<Block>, ReadError> {
         let (mut blocks, mut n_bytes) = (Vec::new(), 0);
         loop {
-            let next = blocks.last().map_or(from, Block::end);
+            let next = blocks.last().map_or(offsets.start, Block::end);
             let read = match self.read(topic, next, READ_STEP_BYTES) {
                 Err(ReadError::Purged { .. }) if !blocks.is_empty() => Vec::new(),
                 read => read?,
@@ -76,9 +81,11 @@ impl Reader {
                 return Ok(blocks);
             }
             for block in read {
+                // Replicas remove events at different times, so their blocks need not begin at the same offsets.
+                let next = blocks.last().map_or(offsets.start, Block::end);
+                let Some(block) = block.within(next..offsets.end) else { return Ok(blocks) };
                 n_bytes += block.records.n_bytes();
-                let is_next =
-                    blocks.last().is_none_or(|last: &Block| last.end() == block.offset_range.first);
+                let is_next = blocks.is_empty() || block.offset_range.first == next;
                 if !is_next || !is_wanted(&block) || max_bytes < n_bytes && !blocks.is_empty() {
                     return Ok(blocks);
                 }
@@ -103,6 +110,16 @@ impl Archive {
     /// The first offset from `from` on that no file has. Does not block.
     pub fn first_missing(&self, topic: TopicId, from: Offset) -> Offset {
         self.reader.shared.events().archive.files.first_missing(topic, from)
+    }
+
+    /// All files, by topic and offset. Does not block.
+    pub fn files(&self) -> Vec<ArchiveName> {
+        self.reader.shared.events().archive.files.iter().collect()
+    }
+
+    /// The size of the archived events at these offsets, estimated for parts of files. Does not block.
+    pub fn size_of(&self, topic: TopicId, offsets: Range<Offset>) -> EventsSize {
+        self.reader.shared.events().archive.files.size_of(topic, offsets)
     }
 
     /// Removes obsolete files. Then copies the retained events of the entries up to `through`, if it is given.
@@ -131,17 +148,72 @@ impl Archive {
         self.write(&ArchiveFile::encode(blocks))
     }
 
+    /// Removes events from the first file of a topic that ends after `from`. `edit` turns them into gaps with
+    /// [`Block::retain`]. Returns the end of that file, or `None` if there is no such file. Afterwards, no crash brings
+    /// back the old file. The call waits for the disk.
+    ///
+    /// # Errors
+    /// If the file cannot be read, or its successor cannot be written.
+    pub fn rewrite(
+        &self,
+        topic: TopicId,
+        from: Offset,
+        edit: impl FnMut(Block) -> Vec<Block>,
+    ) -> Result<Option<Offset>, ReadError> {
+        let _writing = self.reader.shared.archive_writer();
+        let name = self.first_file(topic, from);
+        if let Some(name) = name {
+            let blocks: Vec<_> = self.load(name)?.into_iter().flat_map(edit).collect();
+            let n_events: u64 = blocks.iter().map(|it| u64::from(it.records.n_events)).sum();
+            let n_bytes: usize = blocks.iter().map(|it| it.records.n_bytes()).sum();
+            if n_events < name.n_events {
+                let room_bytes = ARCHIVE_FILE_BYTES.saturating_sub(n_bytes) as u64;
+                let blocks = self.joined(blocks, SMALL_REWRITTEN_BYTES.min(room_bytes));
+                self.write(&ArchiveFile::encode(&blocks))?;
+            }
+        }
+        self.remove_obsolete()?;
+        Ok(name.map(|name| name.end))
+    }
+
+    /// The first file of a topic that ends after `from`.
+    pub(crate) fn first_file(&self, topic: TopicId, from: Offset) -> Option<ArchiveName> {
+        let rest = from..Offset::new(u64::MAX);
+        self.reader.shared.events().archive.files.overlapping(topic, &rest).first().copied()
+    }
+
+    /// All blocks of a file. The caller holds the lock of the archive's writer, so that the file stays.
+    pub(crate) fn load(&self, name: ArchiveName) -> Result<Vec<Block>, ReadError> {
+        let damaged = |why: &str| ReadError::DamagedArchive { name, why: why.to_owned() };
+        self.reader.checked(Read::ArchiveFile { name }, || {
+            let file_name = archive_index::file_name(self.reader.cluster(), name);
+            let read = small_file::read(self.reader.disk(), &format!("{DIR}/{file_name}"));
+            let bytes = read
+                .map_err(failed("reading", &file_name))?
+                .ok_or_else(|| damaged("it is missing"))?;
+            match ArchiveFile::parse(bytes.into()) {
+                Ok((file, blocks)) if file.name() == name => Ok(blocks),
+                Ok(_) => Err(damaged("its content does not match its name")),
+                Err(malformed) => Err(damaged(malformed.why)),
+            }
+        })
+    }
+
     fn copy(&self, topic: TopicId, through: LogIndex) -> Result<(), ReadError> {
         let mut next = Offset::ZERO;
         loop {
             let start = self.reader.shared.events().archive.starts.of(topic);
             next = self.first_missing(topic, next.max(start));
-            match self
-                .reader
-                .read_while(topic, next, ARCHIVE_FILE_BYTES, |block| block.index <= through)
-            {
+            match self.reader.read_while(
+                topic,
+                next..Offset::new(u64::MAX),
+                ARCHIVE_FILE_BYTES,
+                |block| block.index <= through,
+            ) {
                 Ok(blocks) if blocks.is_empty() => return Ok(()),
-                Ok(blocks) => self.write(&ArchiveFile::encode(&self.joined(blocks)))?,
+                Ok(blocks) => {
+                    self.write(&ArchiveFile::encode(&self.joined(blocks, SMALL_FILE_BYTES)))?
+                }
                 // After a restart or a snapshot, the entry that has trimmed these events is applied later.
                 Err(ReadError::Purged { start, .. }) => next = start.max(next.next()),
                 Err(error) => return Err(error),
@@ -150,19 +222,16 @@ impl Archive {
     }
 
     /// Puts the events of a small file before the blocks that continue it, if that file can be read.
-    fn joined(&self, blocks: Vec<Block>) -> Vec<Block> {
+    fn joined(&self, blocks: Vec<Block>, small_bytes: u64) -> Vec<Block> {
         let before = || {
             let range = blocks.first()?.offset_range;
             let last = Offset::new(range.first.get().checked_sub(1)?);
             let file = self.reader.shared.events().archive.files.containing(range.topic, last);
-            let ArchiveName { first, .. } =
-                file.filter(|it| it.end == range.first && it.n_bytes < SMALL_FILE_BYTES)?;
+            let file =
+                file.filter(|it| it.end == range.first && it.uncompressed_bytes < small_bytes)?;
             // Trimmed events are left behind, or they would move from file to file for ever.
-            let first = first.max(self.reader.shared.events().archive.starts.of(range.topic));
-            let before = self
-                .reader
-                .read_while(range.topic, first, usize::MAX, |block| block.end() <= range.first);
-            before.ok().filter(|before| before.last().map(Block::end) == Some(range.first))
+            let start = self.reader.shared.events().archive.starts.of(range.topic);
+            Some(self.load(file).ok()?.into_iter().filter(move |block| start < block.end()))
         };
         before().into_iter().flatten().chain(blocks).collect()
     }
@@ -178,15 +247,22 @@ impl Archive {
         Ok(())
     }
 
-    /// Needs no sync: a file that a crash brings back is obsolete again.
+    /// The removal is durable, because an obsolete file can have erased events.
     fn remove_obsolete(&self) -> Result<(), ReadError> {
         let obsolete = self.reader.shared.events().archive.obsolete.clone();
-        for name in obsolete {
-            let file_name = archive_index::file_name(self.reader.cluster(), &name);
+        if obsolete.is_empty() {
+            return Ok(());
+        }
+        // A process can die between the rename of a file and its sync. The successors must be durable first.
+        let sync = || self.reader.disk().sync_dir(DIR).map_err(failed("syncing", ""));
+        sync()?;
+        for name in &obsolete {
+            let file_name = archive_index::file_name(self.reader.cluster(), name);
             let removed = small_file::remove(self.reader.disk(), &format!("{DIR}/{file_name}"));
             removed.map_err(failed("removing", &file_name))?;
-            self.reader.shared.events().archive.obsolete.remove(&name);
         }
+        sync()?;
+        self.reader.shared.events().archive.obsolete.retain(|name| !obsolete.contains(name));
         Ok(())
     }
 }

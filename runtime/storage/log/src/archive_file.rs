@@ -4,9 +4,11 @@
 //!    0 magic u32      4 crc32c u32 over the rest of the head     8 format u32
 //!   12 topic u32     16 number of chunks u32
 //!   20 for each chunk: first offset u64 · newest stored time so far u64 · length u32 · crc32c u32
-//!      then the chunks, each a sequence of blocks
+//!                      uncompressed length u32
+//!      then the chunks, each a zstd frame with a sequence of blocks and gaps
 //!
 //!   block   log index u64 · stored time u64 · at u32 · length u32 · records section
+//!   gap     log index u64 · stored time u64 · at u32 · 0 u32 · number of offsets u32
 //! ```
 //!
 //! A file never changes, and holds only committed events. So it is valid on every node of its cluster, at any
@@ -19,20 +21,29 @@ use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::{ByteReader, Malformed};
+use tidings_types::limits::{ARCHIVE_FILE_BYTES, ENTRY_BYTES_MAX};
 use tidings_types::offset::{LogIndex, Offset};
 use xxhash_rust::xxh3::xxh3_64;
+use zstd::bulk::{Compressor, decompress};
 
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
+use crate::chunk_cache::ChunkCache;
 use crate::disk::File;
 use crate::identity::FORMAT;
 
 const MAGIC: u32 = 0x4352_4154; // "TARC"
 const FIXED_BYTES: usize = 20;
-const CHUNK_HEAD_BYTES: usize = 24;
+const CHUNK_HEAD_BYTES: usize = 28;
 const BLOCK_HEAD_BYTES: usize = 24;
-/// A chunk ends with the block that reaches this size. A read checks whole chunks.
-const CHUNK_BYTES: usize = if cfg!(test) { 512 } else { 64 << 10 };
+/// A chunk ends with the block that reaches this size. A read checks and decompresses whole chunks.
+const CHUNK_BYTES: usize = if cfg!(test) { 512 } else { 128 << 10 };
+/// No chunk is larger before compression.
+const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + BLOCK_HEAD_BYTES + ENTRY_BYTES_MAX;
+/// No file is larger before compression, even if tiny events alternate with gaps.
+const FILE_BYTES_MAX: usize = 4 * ARCHIVE_FILE_BYTES;
+/// Higher levels cost more time, and save little on events.
+const ZSTD_LEVEL: i32 = 1;
 const WHAT: &str = "archive file";
 
 /// A whole archive file, whose content is valid.
@@ -52,42 +63,28 @@ impl ArchiveFile {
             blocks.is_sorted_by(|a, b| a.end() == b.offset_range.first),
             "blocks are consecutive"
         );
-        let mut n_bytes = 0;
-        let is_last = |block: &Block| {
-            n_bytes += BLOCK_HEAD_BYTES + block.records.n_bytes();
-            let is_full = CHUNK_BYTES <= n_bytes;
-            n_bytes = if is_full { 0 } else { n_bytes };
-            is_full
-        };
-        let chunks: Vec<_> = blocks.split_inclusive(is_last).collect();
-        let head_bytes = FIXED_BYTES + chunks.len() * CHUNK_HEAD_BYTES;
-        let body_bytes: usize =
-            blocks.iter().map(|it| BLOCK_HEAD_BYTES + it.records.n_bytes()).sum();
-        let mut bytes = Vec::with_capacity(head_bytes + body_bytes);
-        bytes.resize(head_bytes, 0);
-        let topic = blocks.first().expect("a file has events").offset_range.topic;
-        let mut head = [FORMAT, topic.get(), chunks.len() as u32].map(u32::to_le_bytes).concat();
-        let mut newest_ms = 0;
-        for chunk in chunks {
-            let at = bytes.len();
-            for block in chunk {
+        let mut compressor = Compressor::new(ZSTD_LEVEL).expect("the level is valid");
+        let (mut table, mut body, mut chunk) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut merged, mut newest_ms) = (merge_gaps(blocks).peekable(), 0);
+        while let Some(first) = merged.peek().map(|block| block.offset_range.first) {
+            chunk.clear();
+            while let Some(block) = merged.next_if(|_| chunk.len() < CHUNK_BYTES) {
                 newest_ms = block.stored_ms.max(newest_ms);
-                bytes.put_u64_le(block.index.get());
-                bytes.put_u64_le(block.stored_ms);
-                bytes.put_u32_le(block.at);
-                bytes.put_u32_le(block.records.n_bytes() as u32);
-                block.records.encode(&mut bytes);
+                encode_block(&block, &mut chunk);
             }
-            head.put_u64_le(chunk.first().expect("a chunk has a block").offset_range.first.get());
-            head.put_u64_le(newest_ms);
-            head.put_u32_le((bytes.len() - at) as u32);
-            head.put_u32_le(crc32c::crc32c(bytes.split_at(at).1));
+            let compressed = compressor.compress(&chunk).expect("zstd compresses any bytes");
+            table.put_u64_le(first.get());
+            table.put_u64_le(newest_ms);
+            table.put_u32_le(compressed.len() as u32);
+            table.put_u32_le(crc32c::crc32c(&compressed));
+            table.put_u32_le(chunk.len() as u32);
+            body.put_slice(&compressed);
         }
-        let mut start = bytes.as_mut_slice();
-        start.put_u32_le(MAGIC);
-        start.put_u32_le(crc32c::crc32c(&head));
-        start.put_slice(&head);
-        Self::named(blocks, bytes.into()).expect("a file has events")
+        let topic = blocks.first().expect("a file has blocks").offset_range.topic;
+        let n_chunks = (table.len() / CHUNK_HEAD_BYTES) as u32;
+        let head = [[FORMAT, topic.get(), n_chunks].map(u32::to_le_bytes).concat(), table].concat();
+        let start = [MAGIC, crc32c::crc32c(&head)].map(u32::to_le_bytes).concat();
+        Self::named(blocks, [start, head, body].concat().into()).expect("a file has blocks")
     }
 
     /// Checks every byte of a file, and returns the file with its blocks.
@@ -108,8 +105,20 @@ impl ArchiveFile {
         let (end, newest_stored_ms) =
             (blocks.last()?.end(), blocks.iter().map(|it| it.stored_ms).max()?);
         let (n_bytes, hash) = (bytes.len() as u64, xxh3_64(&bytes));
+        let sections = blocks.iter().filter(|it| !it.is_gap()).map(|it| &it.records);
+        let n_events = sections.clone().map(|it| u64::from(it.n_events)).sum();
+        let uncompressed_bytes = sections.map(|it| it.n_bytes() as u64).sum();
         Some(Self {
-            name: ArchiveName { topic, first, end, newest_stored_ms, n_bytes, hash },
+            name: ArchiveName {
+                topic,
+                first,
+                end,
+                newest_stored_ms,
+                n_events,
+                uncompressed_bytes,
+                n_bytes,
+                hash,
+            },
             bytes,
         })
     }
@@ -133,6 +142,54 @@ impl ArchiveFile {
     }
 }
 
+/// Makes one gap of neighbouring gaps, so that a million removed events take a few bytes.
+fn merge_gaps(blocks: &[Block]) -> impl Iterator<Item = Block> {
+    let mut blocks = blocks.iter().peekable();
+    std::iter::from_fn(move || {
+        let mut block = blocks.next()?.clone();
+        while block.is_gap()
+            && let Some(next) = blocks.next_if(|next| {
+                next.is_gap()
+                    && next.offset_range.n_events <= u32::MAX - block.offset_range.n_events
+            })
+        {
+            block.offset_range.n_events += next.offset_range.n_events;
+            block.stored_ms = block.stored_ms.max(next.stored_ms);
+            (block.index, block.at) = (next.index, next.at);
+        }
+        Some(block)
+    })
+}
+
+fn encode_block(block: &Block, chunk: &mut Vec<u8>) {
+    chunk.put_u64_le(block.index.get());
+    chunk.put_u64_le(block.stored_ms);
+    chunk.put_u32_le(block.at);
+    if block.is_gap() {
+        chunk.put_u32_le(0);
+        chunk.put_u32_le(block.offset_range.n_events);
+    } else {
+        chunk.put_u32_le(block.records.n_bytes() as u32);
+        block.records.encode(chunk);
+    }
+}
+
+fn parse_block(chunk: &mut ByteReader, topic: TopicId, first: Offset) -> Result<Block, Malformed> {
+    let (index, stored_ms, at) = (LogIndex::new(chunk.u64()?), chunk.u64()?, chunk.u32()?);
+    let section = chunk.length_prefixed()?;
+    if section.is_empty() {
+        let offset_range = OffsetRange { topic, first, n_events: chunk.u32()? };
+        return Ok(Block::gap(offset_range, (index, at), stored_ms));
+    }
+    let (n_bytes, records) = (section.len(), Records::parse(section)?);
+    if records.n_bytes() != n_bytes {
+        return Err(chunk.malformed("a section is compressed twice"));
+    }
+    records.check()?;
+    let offset_range = OffsetRange { topic, first, n_events: records.n_events };
+    Ok(Block { offset_range, index, at, stored_ms, records })
+}
+
 /// The index at the start of a file.
 struct Head {
     topic: TopicId,
@@ -147,6 +204,7 @@ struct Chunk {
     at: u64,
     n_bytes: usize,
     crc: u32,
+    uncompressed_bytes: usize,
 }
 
 impl Head {
@@ -158,17 +216,28 @@ impl Head {
         for _ in 0..reader.u32()? {
             let (first, newest_stored_ms) = (Offset::new(reader.u64()?), reader.u64()?);
             let (n_bytes, crc) = (reader.u32()? as usize, reader.u32()?);
-            head.chunks.push(Chunk { first, newest_stored_ms, at, n_bytes, crc });
+            let uncompressed_bytes = reader.u32()? as usize;
+            head.chunks.push(Chunk {
+                first,
+                newest_stored_ms,
+                at,
+                n_bytes,
+                crc,
+                uncompressed_bytes,
+            });
             at += n_bytes as u64;
         }
         if magic != MAGIC || crc != crc32c::crc32c(&bytes.slice(8..head.n_bytes())) {
             return Err(reader.malformed("the crc of its head does not match"));
         }
-        if format == FORMAT {
-            Ok(head)
-        } else {
-            Err(reader.malformed("it has another format version"))
+        if format != FORMAT {
+            return Err(reader.malformed("it has another format version"));
         }
+        let sizes = || head.chunks.iter().map(|chunk| chunk.uncompressed_bytes);
+        if sizes().any(|n_bytes| CHUNK_BYTES_MAX < n_bytes) || FILE_BYTES_MAX < sizes().sum() {
+            return Err(reader.malformed("its uncompressed size exceeds the limit"));
+        }
+        Ok(head)
     }
 
     fn n_bytes(&self) -> usize {
@@ -184,25 +253,23 @@ impl Chunk {
         bytes: Bytes,
         blocks: &mut Vec<Block>,
     ) -> Result<(), Malformed> {
-        let is_intact = crc32c::crc32c(&bytes) == self.crc;
-        let mut reader = ByteReader::new(WHAT, bytes);
-        if !is_intact {
-            return Err(reader.malformed("the crc of a chunk does not match"));
+        let malformed = |why| Malformed { what: WHAT, why };
+        if crc32c::crc32c(&bytes) != self.crc {
+            return Err(malformed("the crc of a chunk does not match"));
         }
         if blocks.last().is_some_and(|last| last.end() != self.first) {
-            return Err(reader.malformed("its offsets have a gap"));
+            return Err(malformed("its offsets are not consecutive"));
         }
-        let mut first = self.first;
+        let bytes = decompress(&bytes, self.uncompressed_bytes).ok();
+        let bytes = bytes.filter(|bytes| bytes.len() == self.uncompressed_bytes);
+        let bytes = bytes.ok_or(malformed("a chunk cannot be decompressed"))?;
+        let (mut reader, mut first) = (ByteReader::new(WHAT, bytes.into()), self.first);
         while 0 < reader.n_left() {
-            let (index, stored_ms, at) =
-                (LogIndex::new(reader.u64()?), reader.u64()?, reader.u32()?);
-            let records = Records::parse(reader.length_prefixed()?)?;
-            records.check()?;
-            let offset_range = OffsetRange { topic, first, n_events: records.n_events };
-            let end = first.checked_plus(records.n_events.into());
-            let end = end.filter(|&end| first < end && records.topic == topic);
-            first = end.ok_or(reader.malformed("a block does not belong to it"))?;
-            blocks.push(Block { offset_range, index, at, stored_ms, records });
+            let block = parse_block(&mut reader, topic, first)?;
+            let end = first.checked_plus(block.offset_range.n_events.into());
+            let end = end.filter(|&end| first < end && block.records.topic == topic);
+            first = end.ok_or(malformed("a block does not belong to it"))?;
+            blocks.push(block);
         }
         Ok(())
     }
@@ -216,12 +283,14 @@ pub(crate) enum ReadFrom {
     StoredSince(u64),
 }
 
-/// Reads the first wanted block, and later blocks up to `max_bytes`. Damage is [`io::ErrorKind::InvalidData`].
+/// Reads the first wanted block, and later blocks up to `max_bytes` uncompressed bytes.
+/// Damage is [`io::ErrorKind::InvalidData`].
 pub(crate) fn read(
     file: &dyn File,
     name: &ArchiveName,
     from: ReadFrom,
     max_bytes: usize,
+    cache: &ChunkCache,
 ) -> io::Result<Vec<Block>> {
     let invalid = |malformed: Malformed| io::Error::new(io::ErrorKind::InvalidData, malformed.why);
     let read_at = |at: u64, n_bytes: usize| {
@@ -229,9 +298,10 @@ pub(crate) fn read(
         let n_read = file.read_at(&mut bytes, at)?;
         io::Result::Ok(Bytes::from(bytes).slice(..n_read))
     };
-    let n_chunks_max = name.n_bytes as usize / CHUNK_BYTES + 1;
+    let fixed = read_at(0, FIXED_BYTES)?;
+    let n_chunks = fixed.last_chunk().map_or(0, |count| u32::from_le_bytes(*count)) as usize;
     let head =
-        Head::parse(read_at(0, FIXED_BYTES + n_chunks_max * CHUNK_HEAD_BYTES)?).map_err(invalid)?;
+        Head::parse(read_at(0, FIXED_BYTES + n_chunks * CHUNK_HEAD_BYTES)?).map_err(invalid)?;
     let n_skipped = match from {
         ReadFrom::Offset(from) => {
             head.chunks.partition_point(|it| it.first <= from).saturating_sub(1)
@@ -246,19 +316,23 @@ pub(crate) fn read(
     };
     let (mut found, mut n_bytes) = (Vec::new(), 0);
     for chunk in head.chunks.iter().skip(n_skipped) {
-        let mut blocks = Vec::new();
-        let bytes = read_at(head.n_bytes() as u64 + chunk.at, chunk.n_bytes)?;
-        chunk.parse(name.topic, bytes, &mut blocks).map_err(invalid)?;
-        for block in blocks {
-            if found.is_empty() && is_before(&block) {
+        let id = (*name, chunk.first);
+        let mut blocks = cache.take(id).unwrap_or_default();
+        if blocks.is_empty() {
+            let bytes = read_at(head.n_bytes() as u64 + chunk.at, chunk.n_bytes)?;
+            chunk.parse(name.topic, bytes, &mut blocks).map_err(invalid)?;
+        }
+        for block in &blocks {
+            if found.is_empty() && is_before(block) {
                 continue;
             }
             n_bytes += block.records.n_bytes();
             if !found.is_empty() && max_bytes < n_bytes {
+                cache.put(id, blocks);
                 return Ok(found);
             }
             // A slice would keep its whole chunk in memory.
-            found.push(Block { records: block.records.detached(), ..block });
+            found.push(Block { records: block.records.detached(), ..*block });
         }
         if max_bytes <= n_bytes {
             break;

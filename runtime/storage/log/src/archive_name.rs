@@ -17,19 +17,50 @@ pub struct ArchiveName {
     pub end: Offset,
     /// The latest time at which one of the events was stored, in milliseconds since 1970.
     pub newest_stored_ms: u64,
+    /// Its offsets without the gaps.
+    pub n_events: u64,
+    /// Size of its records sections before compression.
+    pub uncompressed_bytes: u64,
     /// Size of the file.
     pub n_bytes: u64,
     /// XXH3 of the file.
     pub hash: u64,
 }
 
+impl ArchiveName {
+    /// Whether events were removed from the file.
+    pub const fn has_gaps(&self) -> bool {
+        self.n_events < self.end.since(self.first)
+    }
+
+    /// Whether `other` is not needed beside this file. Events are only ever removed, so of two files with the same
+    /// offsets, the file with fewer events is the newer one.
+    pub(crate) fn replaces(&self, other: &Self) -> bool {
+        if (self.first, self.end) == (other.first, other.end) {
+            self.n_events <= other.n_events
+        } else {
+            self.first <= other.first && other.end <= self.end
+        }
+    }
+}
+
 impl fmt::Display for ArchiveName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let &Self { topic, first, end, newest_stored_ms, n_bytes, hash } = self;
+        let &Self {
+            topic,
+            first,
+            end,
+            newest_stored_ms,
+            n_events,
+            uncompressed_bytes,
+            n_bytes,
+            hash,
+        } = self;
         let (topic, first, end) = (topic.get(), first.get(), end.get());
         write!(
             f,
-            "{topic:04x}-{first:012x}-{end:012x}-{newest_stored_ms:x}-{n_bytes:x}-{hash:016x}.events"
+            "{topic:04x}-{first:012x}-{end:012x}-{newest_stored_ms:x}-{n_events:x}-{uncompressed_bytes:x}-\
+             {n_bytes:x}-{hash:016x}.events"
         )
     }
 }
@@ -52,6 +83,8 @@ impl FromStr for ArchiveName {
                 first,
                 end,
                 newest_stored_ms: next()?,
+                n_events: next()?,
+                uncompressed_bytes: next()?,
                 n_bytes: next()?,
                 hash: next()?,
             })

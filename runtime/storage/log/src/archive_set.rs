@@ -1,6 +1,6 @@
 //! A set of archive files, by topic and offset.
 //!
-//! Files may overlap and may leave gaps, but no file lies within another. So the files of a topic have the
+//! Files may overlap and may leave offsets out, but no file lies within another. So the files of a topic have the
 //! same order by their first offsets as by their ends.
 
 use std::collections::BTreeMap;
@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
+use tidings_types::retention::EventsSize;
 
 use crate::archive_name::ArchiveName;
 
@@ -21,7 +22,7 @@ pub struct ArchiveSet {
 impl ArchiveSet {
     /// Adds a file. Returns the files that are no longer needed, which can be the new file.
     pub fn add(&mut self, name: ArchiveName) -> Vec<ArchiveName> {
-        if let Some(known) = self.containing(name.topic, name.first).filter(|it| name.end <= it.end)
+        if let Some(known) = self.containing(name.topic, name.first).filter(|it| it.replaces(&name))
         {
             return (known != name).then_some(name).into_iter().collect();
         }
@@ -80,6 +81,22 @@ impl ArchiveSet {
         from
     }
 
+    /// The size of the events at these offsets. For a part of a file it is an estimate, which assumes that the
+    /// gaps come first: compaction removes the older events.
+    pub(crate) fn size_of(&self, topic: TopicId, mut offsets: Range<Offset>) -> EventsSize {
+        let mut size = EventsSize::default();
+        for file in self.overlapping(topic, &offsets) {
+            let n_from = |offset: Offset| file.end.since(offset.min(file.end)).min(file.n_events);
+            let n_events = n_from(offsets.start).saturating_sub(n_from(offsets.end));
+            let share = |n_bytes: u64| n_bytes.saturating_mul(n_events) / file.n_events.max(1);
+            size.n_events += n_events;
+            size.stored_bytes += share(file.n_bytes);
+            size.uncompressed_bytes += share(file.uncompressed_bytes);
+            offsets.start = file.end;
+        }
+        size
+    }
+
     /// All files, by topic and offset.
     pub fn iter(&self) -> impl Iterator<Item = ArchiveName> {
         self.by_topic.values().flatten().copied()
@@ -112,7 +129,7 @@ mod tests {
             let topic = TopicId::new(1);
             let name = |&(first, n_events): &(u64, u64)| {
                 let (first, end) = (Offset::new(first), Offset::new(first + n_events));
-                ArchiveName { topic, first, end, newest_stored_ms: 0, n_bytes: n_events, hash: 0 }
+                ArchiveName { topic, first, end, newest_stored_ms: 0, n_events, uncompressed_bytes: 0, n_bytes: n_events, hash: 0 }
             };
             let set: ArchiveSet = ranges.iter().map(name).collect();
             let has = |offset: &u64| ranges.iter().any(|(first, n_events)| (*first..first + n_events).contains(offset));

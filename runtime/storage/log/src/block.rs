@@ -1,10 +1,13 @@
 //! Results of reads, and the state of the disk space.
 
+use std::ops::Range;
+
 use tidings_types::effect::OffsetRange;
-use tidings_types::layout::records::{Event, Records};
+use tidings_types::id::{ProducerId, Sequence};
+use tidings_types::layout::records::{Event, Records, RecordsBuilder};
 use tidings_types::offset::{LogIndex, Offset};
 
-/// Consecutive events of one topic, as they were published.
+/// Consecutive events of one topic that were published together, or a [gap](Block::is_gap).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub offset_range: OffsetRange,
@@ -18,6 +21,30 @@ pub struct Block {
 }
 
 impl Block {
+    /// A gap at these offsets. The other arguments describe the last block that it replaces.
+    pub(crate) fn gap(
+        offset_range: OffsetRange,
+        (index, at): (LogIndex, u32),
+        stored_ms: u64,
+    ) -> Self {
+        let empty = RecordsBuilder::with_capacity(0).finish(
+            offset_range.topic,
+            ProducerId::NONE,
+            Sequence::new(0),
+        );
+        let records = Records::parse(empty).expect("it was just encoded");
+        Self { offset_range, index, at, stored_ms, records }
+    }
+
+    /// Whether its offsets have no events any more, because they were compacted or erased.
+    pub const fn is_gap(&self) -> bool {
+        self.records.n_events == 0
+    }
+
+    pub fn offsets(&self) -> Range<Offset> {
+        self.offset_range.first..self.end()
+    }
+
     /// The offset after its last event.
     pub fn end(&self) -> Offset {
         self.offset_range.first.plus(self.offset_range.n_events.into())
@@ -27,6 +54,55 @@ impl Block {
     pub fn event(&self, offset: Offset) -> Option<Event> {
         let idx = offset.get().checked_sub(self.offset_range.first.get())?;
         self.records.events().nth(usize::try_from(idx).ok()?)?.ok()
+    }
+
+    /// The events with their offsets; none for a gap.
+    pub fn events(&self) -> impl Iterator<Item = (Offset, Event)> + use<> {
+        let offsets = (self.offset_range.first.get()..).map(Offset::new);
+        offsets.zip(self.records.events().map_while(Result::ok))
+    }
+
+    /// Splits the block into runs of the events to keep, and gaps for the other events.
+    pub fn retain(self, mut keep: impl FnMut(Offset, &Event) -> bool) -> Vec<Self> {
+        let verdicts: Vec<_> = self
+            .events()
+            .map(|(offset, event)| (keep(offset, &event), event.encoded_bytes()))
+            .collect();
+        if verdicts.iter().all(|&(is_kept, _)| is_kept) {
+            return vec![self];
+        }
+        let (mut parts, mut bytes) = (Vec::new(), 0..0);
+        for run in verdicts.chunk_by(|a, b| a.0 == b.0) {
+            let first = parts.last().map_or(self.offset_range.first, Self::end);
+            let offset_range =
+                OffsetRange { first, n_events: run.len() as u32, ..self.offset_range };
+            bytes = bytes.end..bytes.end + run.iter().map(|&(_, n_bytes)| n_bytes).sum::<usize>();
+            parts.push(if let [(true, _), ..] = run {
+                let section = self.records.run(bytes.clone(), offset_range.n_events);
+                let records = Records::parse(section).expect("it was just encoded");
+                Self { offset_range, records, ..self }
+            } else {
+                Self::gap(offset_range, (self.index, self.at), self.stored_ms)
+            });
+        }
+        parts
+    }
+
+    /// The part of the block at these offsets, if there is one.
+    pub(crate) fn within(self, offsets: Range<Offset>) -> Option<Self> {
+        let (first, end) =
+            (self.offset_range.first.max(offsets.start), self.end().min(offsets.end));
+        if end <= first {
+            None
+        } else if self.is_gap() || self.offsets() == (first..end) {
+            let n_events = end.since(first) as u32;
+            Some(Self {
+                offset_range: OffsetRange { first, n_events, ..self.offset_range },
+                ..self
+            })
+        } else {
+            self.retain(|offset, _| offsets.contains(&offset)).into_iter().find(|it| !it.is_gap())
+        }
     }
 }
 

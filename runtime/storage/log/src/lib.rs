@@ -54,6 +54,8 @@ mod event_index;
 
 pub mod block;
 
+mod chunk_cache;
+
 mod archive_file;
 
 mod archive_set;
@@ -89,6 +91,8 @@ pub mod log;
 mod maintenance;
 
 mod archive;
+
+mod compaction;
 
 mod segment_writer;
 
@@ -136,6 +140,7 @@ pub use archive_name::ArchiveName;
 pub use archive_set::ArchiveSet;
 pub use block::{Block, DiskSpace, TailRead};
 pub use checkpoint::Checkpoint;
+pub use compaction::{Compactor, Horizons};
 pub use disk::{Disk, MemoryDisk, RealDisk};
 pub use entry::{Entry, HardState};
 pub use error::{OpenError, ReadError, WriteError};

@@ -130,11 +130,9 @@ impl Reader {
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
         let path = archive_index::path(self.cluster(), name);
-        let blocks = self
-            .shared
-            .disk
-            .open(&path)
-            .and_then(|file| archive_file::read(&*file, &name, from, max_bytes));
+        let blocks = self.shared.disk.open(&path).and_then(|file| {
+            archive_file::read(&*file, &name, from, max_bytes, &self.shared.chunks)
+        });
         blocks.map_err(|source| match source.kind() {
             io::ErrorKind::InvalidData => {
                 ReadError::DamagedArchive { name, why: source.to_string() }

@@ -11,6 +11,7 @@ use tidings_types::offset::{LogIndex, Offset, Position};
 
 use crate::archive_index::ArchiveIndex;
 use crate::block::DiskSpace;
+use crate::chunk_cache::ChunkCache;
 use crate::damage::FailedReads;
 use crate::disk::Disk;
 use crate::error::ReadError;
@@ -61,6 +62,7 @@ pub(crate) struct Shared {
     scans: Mutex<Vec<SegmentScan>>,
     /// Held while files of the archive are written or removed.
     archive_writer: Mutex<()>,
+    pub(crate) chunks: ChunkCache,
     durable: AtomicU64,
     /// Index of the last purged entry.
     purged: AtomicU64,
@@ -87,6 +89,7 @@ impl Shared {
             index_queue: Mutex::default(),
             scans: Mutex::default(),
             archive_writer: Mutex::default(),
+            chunks: ChunkCache::default(),
             durable: AtomicU64::new(0),
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),

@@ -1,15 +1,21 @@
-//! Archive schedule: when retained events are copied out of the log, and when obsolete files are removed.
+//! Archive schedule: when retained events are copied out of the log, obsolete files are removed, and topics are compacted.
 //!
 //! One task runs at a time. A purge waits until a task has copied the events of its entries.
+//! Compaction takes small steps while no other task is due.
 
 use std::time::Duration;
 
+use tidings_log::{Compactor, Horizons};
 use tidings_types::offset::LogIndex;
 
 use crate::interface::DiskTask;
 
 /// Pause after a task has failed, for example on a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// Pause after a compaction has failed. It is longer, because the pass starts again.
+const COMPACTION_RETRY_AFTER: Duration = Duration::from_secs(30);
+/// How often a replica looks whether groups have settled more events of compacted topics.
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct ArchiveSchedule {
@@ -17,6 +23,11 @@ pub(crate) struct ArchiveSchedule {
     /// The archive has the retained events of the entries up to this index.
     archived: LogIndex,
     paused_until: Duration,
+    /// A running step has it.
+    compactor: Option<Box<Compactor>>,
+    compact_at: Duration,
+    /// The horizons of the last step, unless work may be left for them.
+    compacted: Option<Horizons>,
 }
 
 impl ArchiveSchedule {
@@ -40,8 +51,47 @@ impl ArchiveSchedule {
         Some(DiskTask::UpdateArchive { through })
     }
 
+    /// The next step of compaction, if one may be due.
+    pub(crate) fn compact(
+        &mut self,
+        horizons: impl FnOnce() -> Horizons,
+        now: Duration,
+    ) -> Option<DiskTask> {
+        if self.is_running || now < self.compact_at {
+            return None;
+        }
+        self.compact_at = now + COMPACTION_CHECK_INTERVAL;
+        let horizons = horizons();
+        if horizons.is_empty() {
+            (self.compactor, self.compacted) = (None, None);
+            return None;
+        }
+        self.is_running = self.compacted.replace(horizons.clone()).as_ref() != Some(&horizons);
+        self.is_running.then(|| DiskTask::Compact {
+            compactor: self.compactor.take().unwrap_or_default(),
+            horizons,
+        })
+    }
+
+    /// A step of compaction has ended; see [`Input::Compacted`](crate::interface::Input::Compacted).
+    pub(crate) fn compacted(
+        &mut self,
+        compactor: Box<Compactor>,
+        has_worked: Option<bool>,
+        now: Duration,
+    ) {
+        (self.is_running, self.compactor) = (false, Some(compactor));
+        self.compact_at = match has_worked {
+            Some(false) => return,
+            Some(true) => now,
+            None => now + COMPACTION_RETRY_AFTER,
+        };
+        self.compacted = None;
+    }
+
     pub(crate) fn updated(&mut self, through: Option<LogIndex>) {
         self.is_running = false;
+        self.compacted = None;
         self.archived = self.archived.max(through.unwrap_or_default());
     }
 

@@ -82,6 +82,12 @@ impl CheckpointSchedule {
         self.retention_check_after = RETENTION_CHECK_PAUSE;
     }
 
+    /// The next check of retention comes after this time at the latest.
+    pub(crate) fn check_retention_within(&mut self, time: Duration) {
+        self.retention_check_after =
+            self.retention_check_after.min(time.max(RETENTION_CHECK_PAUSE));
+    }
+
     /// Whether a leader must propose a checkpoint now. Returns `true` only once for each.
     pub(crate) fn is_due(&mut self, changed: LogIndex, n_bytes: u64, now: Duration) -> bool {
         if self.is_proposed || self.writing.is_some() || changed <= self.newest() {

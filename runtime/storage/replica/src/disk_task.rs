@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use bytes::Bytes;
-use tidings_log::{Checkpoint, Disk, Reader, checkpoint};
+use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
 use tidings_store::{Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
@@ -54,6 +54,7 @@ impl DiskTask {
                     Some(Written::Archive(updated)),
                 )
             }
+            Self::Compact { compactor, horizons } => compact(compactor, &horizons, reader),
             Self::StoreEvents { blocks } => {
                 let stored = outcome(reader.archive().store(&blocks));
                 (Input::EventsStored { is_ok: stored.is_ok() }, Some(Written::Archive(stored)))
@@ -81,6 +82,18 @@ impl DiskTask {
             },
         }
     }
+}
+
+fn compact(
+    mut compactor: Box<Compactor>,
+    horizons: &Horizons,
+    reader: &Reader,
+) -> (Input, Option<Written>) {
+    let result = compactor.step(&reader.archive(), horizons);
+    let has_worked = result.as_ref().ok().copied();
+    // A step without work must not hide the error of another write.
+    let written = (has_worked != Some(false)).then(|| Written::Archive(outcome(result)));
+    (Input::Compacted { compactor, has_worked }, written)
 }
 
 fn outcome<T>(result: Result<T, impl Display>) -> Result<(), String> {

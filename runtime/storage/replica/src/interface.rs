@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
-use tidings_log::{ArchiveFile, Block, Checkpoint, Entry, Persisted, WriteJob};
+use tidings_log::{
+    ArchiveFile, Block, Checkpoint, Compactor, Entry, Horizons, Persisted, WriteJob,
+};
 use tidings_state_machine::StateMachine;
 use tidings_store::ExportedPage;
 use tidings_types::effect::{CommandReply, Effect, GroupSnapshot, Refused};
@@ -80,6 +82,8 @@ pub enum Input {
     },
     /// The snapshot of [`DiskTask::WriteSnapshot`] could not be written. The leader sends it again.
     SnapshotFailed { index: LogIndex },
+    /// [`DiskTask::Compact`] has ended. `has_worked` is its result, or `None` after an error.
+    Compacted { compactor: Box<Compactor>, has_worked: Option<bool> },
     /// [`DiskTask::UpdateArchive`] has ended.
     ArchiveUpdated { through: Option<LogIndex>, is_ok: bool },
     /// The result of [`DiskTask::ReadEvents`]. `None` if the events cannot be read.
@@ -202,6 +206,8 @@ pub enum DiskTask {
     /// Write this snapshot with [`tidings_log::checkpoint::write_installed`].
     /// Reply with [`Input::SnapshotWritten`] or [`Input::SnapshotFailed`]. One snapshot at a time.
     WriteSnapshot { checkpoint: Checkpoint },
+    /// Call [`Compactor::step`]. Reply with [`Input::Compacted`]. One at a time.
+    Compact { compactor: Box<Compactor>, horizons: Horizons },
     /// Call [`tidings_log::Archive::update`]. Reply with [`Input::ArchiveUpdated`]. One at a time.
     UpdateArchive { through: Option<LogIndex> },
     /// Read events of a snapshot with [`tidings_log::Reader::export`]. They return as [`Input::EventsRead`].

@@ -134,6 +134,7 @@ impl Replica {
     }
 
     /// Takes one input, and appends the resulting actions to `out`, in order.
+    #[expect(clippy::too_many_lines, reason = "one arm for each input")]
     pub fn step(&mut self, now: StepTime, input: Input, out: &mut Vec<Output>) {
         if self.damage.is_some() {
             return self.refuse(input, out);
@@ -183,6 +184,9 @@ impl Replica {
             Input::SnapshotFailed { index } => self.snapshots.write_failed(index),
             Input::ArchiveUpdated { through, is_ok: true } => self.archive.updated(through),
             Input::ArchiveUpdated { is_ok: false, .. } => self.archive.failed(now.mono),
+            Input::Compacted { compactor, has_worked } => {
+                self.archive.compacted(compactor, has_worked, now.mono);
+            }
             Input::EventsRead(file) => {
                 let answer = file.map(|file| SnapshotPayload::Events(file.bytes().clone()));
                 self.snapshots.answer_read(answer, &mut self.consensus, out);
@@ -557,6 +561,8 @@ impl Replica {
         }
         let has_obsolete_files = self.reader.archive().has_obsolete_files();
         out.extend(self.archive.start(next, has_obsolete_files, now.mono).map(Output::Run));
+        let horizons = || self.applier.state().compaction_horizons();
+        out.extend(self.archive.compact(horizons, now.mono).map(Output::Run));
     }
 
     /// Whether this replica is a voter or learner, as far as it knows.

@@ -1,7 +1,10 @@
 //! Garbage in the log, and the purge that removes it.
 //!
-//! Garbage is everything but retained events: trimmed events, acks and commands. A purge has to
-//! copy the other bytes, so it is due only if it costs little, or if the garbage takes much space.
+//! Garbage is everything but retained events: trimmed events, acks and commands. The settled events of compacted
+//! topics count too. A purge has to copy the other bytes, so it is due only if it costs little, if the garbage takes much
+//! space, or if the events are old enough for the archive.
+
+use std::time::Duration;
 
 use tidings_types::limits::CHECKPOINT_EVERY_BYTES;
 use tidings_types::offset::LogIndex;
@@ -38,7 +41,10 @@ impl StateMachine {
         };
         let is_older =
             |point: &PurgePoint, age_ms: u64| point.ts_ms.saturating_add(age_ms) <= now_ms;
-        let whole = self.size_up_to(&self.purge_point());
+        let horizons = self.compaction_horizons();
+        let is_kept =
+            |end: &&TopicEnd| horizons.get(&end.topic).is_none_or(|it| it.end < end.offset);
+        let whole = self.size_up_to(&self.purge_point(), is_kept);
         let is_wasteful = |purged: Size| {
             let garbage_bytes = whole.garbage_bytes.saturating_sub(purged.garbage_bytes);
             garbage_min < garbage_bytes
@@ -49,7 +55,7 @@ impl StateMachine {
             if !is_older(point, FOLLOWER_MS) && self.log_bytes - point.log_bytes < FOLLOWER_BYTES {
                 break;
             }
-            let size = self.size_up_to(point);
+            let size = self.size_up_to(point, is_kept);
             let is_cheap = garbage_min / 16 < size.garbage_bytes
                 && size.all_bytes - size.garbage_bytes <= size.all_bytes / 16;
             // This bounds the time for which expired events stay on the disk of a quiet cluster.
@@ -61,8 +67,34 @@ impl StateMachine {
         due
     }
 
+    /// The last entry of the purge that moves events of this age to the archive. Replicas purge from point to point, and
+    /// the copies of each such step must fit into `spare_bytes`.
+    pub fn due_archiving(&self, age: Duration, now_ms: u64, spare_bytes: u64) -> Option<LogIndex> {
+        let age_ms = millis(age).max(FOLLOWER_MS);
+        let points = self.purge_points.iter().filter(|point| self.purged < point.index);
+        let (mut due, mut copied_bytes) = (None, 0);
+        for point in points.take_while(|point| point.ts_ms.saturating_add(age_ms) <= now_ms) {
+            let size = self.size_up_to(point, |_| true);
+            let n_bytes = (size.all_bytes - size.garbage_bytes).saturating_sub(copied_bytes);
+            if spare_bytes < n_bytes {
+                break;
+            }
+            copied_bytes += n_bytes;
+            due = Some(point.index).filter(|_| 0 < copied_bytes);
+        }
+        due
+    }
+
+    /// Whether events follow the newest Checkpoint entry although it has this age. No purge can reach them.
+    pub fn lacks_purge_point(&self, age: Duration, now_ms: u64) -> bool {
+        let newest = self.purge_points.iter().last();
+        let end_of = |topic| newest.and_then(|it| it.end_of(topic)).map(|end| end.offset);
+        newest.is_none_or(|point| point.ts_ms.saturating_add(millis(age)) <= now_ms)
+            && self.topics.iter().any(|(id, topic)| end_of(id).unwrap_or_default() < topic.end)
+    }
+
     /// The size of the entries between the last purge and a later point.
-    fn size_up_to(&self, point: &PurgePoint) -> Size {
+    fn size_up_to(&self, point: &PurgePoint, is_kept: impl Fn(&&TopicEnd) -> bool) -> Size {
         let base = self.purge_points.get(self.purged);
         let retained_bytes = |end: &TopicEnd| match self.topics.get(end.topic) {
             Some(topic) => {
@@ -72,7 +104,7 @@ impl StateMachine {
             }
             None => 0,
         };
-        let kept_bytes: u64 = point.ends.iter().map(retained_bytes).sum();
+        let kept_bytes: u64 = point.ends.iter().filter(is_kept).map(retained_bytes).sum();
         let all_bytes = point.log_bytes - base.map_or(0, |base| base.log_bytes);
         Size { all_bytes, garbage_bytes: all_bytes.saturating_sub(kept_bytes) }
     }

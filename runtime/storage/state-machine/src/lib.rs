@@ -70,6 +70,8 @@ mod retention;
 
 mod garbage;
 
+mod archived_sizes;
+
 mod disk_usage;
 
 mod requests;

@@ -314,9 +314,9 @@ fn other() -> impl Strategy<Value = Op> {
         3 => Just(Op::Checkpoint),
         3 => (0_usize..6).prop_map(|n_back| Op::Purge { n_back }),
         3 => (age(), prop::sample::select(vec![Duration::ZERO, FOREVER]))
-            .prop_map(|(age, idle_group)| Op::Trim(Retention { age, bytes: 0, idle_group })),
+            .prop_map(|(age, idle_group)| Op::Trim(Retention { age, idle_group, ..Retention::FOREVER })),
         1 => (topic_number(), prop::option::of(age()), any::<bool>()).prop_map(|(topic, age, drops)| {
-            Op::SetRetention { topic, retention: TopicRetention { age, bytes: None, drops } }
+            Op::SetRetention { topic, retention: TopicRetention { age, drops, ..Default::default() } }
         }),
         1 => group_number().prop_map(Op::RemoveGroup),
         1 => topic_number().prop_map(Op::RemoveTopic),

@@ -566,6 +566,7 @@ impl Model {
                 self.remove_scheduled((read_at, events), released, at + body.len() as u32)
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
+            Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")
             }
@@ -1236,6 +1237,7 @@ impl Model {
                 name: name.clone(),
                 start: Offset::new(self.topic_starts.get(&id).copied().unwrap_or(0)),
                 end: Offset::new(*end),
+                n_events: end - self.topic_starts.get(&id).copied().unwrap_or(0),
                 n_bytes: self.sections.iter().filter(|it| it.0 == id).map(|it| it.2).sum(),
                 retention: self.retention.get(&id).copied().unwrap_or_default(),
             })

@@ -5,6 +5,7 @@
 //! their subscription and contain their payload.
 
 use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::Range;
 
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
@@ -55,7 +56,7 @@ impl<'a> Trimming<'a> {
         now_ms: u64,
     ) -> Self {
         let Topic { spans, retention: own, .. } = topic;
-        let age_ms = millis(own.age.unwrap_or(retention.age));
+        let age_ms = millis(own.age_in(retention));
         let n_old = spans.n_older(age_ms, now_ms);
         let is_surplus = |n_spans: &usize| {
             own.bytes.is_some_and(|limit| limit <= spans.end_bytes() - spans.bytes_before(*n_spans))
@@ -129,6 +130,22 @@ impl StateMachine {
             .into_iter()
             .filter_map(held_back)
             .collect()
+    }
+
+    /// For each compacted topic, the retained offsets that every group has settled.
+    pub fn compaction_horizons(&self) -> BTreeMap<TopicId, Range<Offset>> {
+        let compacted = self.topics.iter().filter(|(_, topic)| topic.retention.compacts);
+        let mut horizons: BTreeMap<_, _> =
+            compacted.map(|(id, it)| (id, it.start..it.end)).collect();
+        if horizons.is_empty() {
+            return horizons;
+        }
+        for (topic, subscription) in self.groups.values().flat_map(|group| &group.subscriptions) {
+            if let Some(settled) = horizons.get_mut(topic) {
+                settled.end = settled.end.min(subscription.cursor().floor());
+            }
+        }
+        horizons
     }
 
     /// Since when a group has had no member. `None` if it has a member, or does not exist.

@@ -95,6 +95,26 @@ impl Spans {
         self.oldest_first.drain(..n_deleted);
     }
 
+    /// Lowers the sizes of the events from `start` to `end`, before which the topic has had `end_bytes`. `bytes_from`
+    /// gives the size from an offset to `end`. The saved bytes count as deleted, so later counts stay valid.
+    pub(crate) fn shrink(
+        &mut self,
+        start: Offset,
+        (end, end_bytes): (Offset, u64),
+        bytes_from: impl Fn(Offset) -> u64,
+    ) {
+        let ends = self.oldest_first.iter_mut().map(|span| (span.end, &mut span.end_bytes));
+        let mut next_bytes = end_bytes;
+        for (offset, n_bytes) in ends.rev().chain([(start, &mut self.start_bytes)]) {
+            if offset < end {
+                let measured = end_bytes.saturating_sub(bytes_from(offset));
+                // No span becomes empty.
+                *n_bytes = measured.min(next_bytes.saturating_sub(1)).max(*n_bytes);
+            }
+            next_bytes = next_bytes.min(*n_bytes);
+        }
+    }
+
     /// Whether decoded spans cover exactly these events, and none is newer than this cluster time.
     pub(crate) fn is_sound(&self, start: Offset, end: Offset, now_ms: u64) -> bool {
         let mut before =

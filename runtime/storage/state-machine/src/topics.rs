@@ -23,6 +23,8 @@ pub(crate) struct Topic {
     pub(crate) end: Offset,
     pub(crate) retention: TopicRetention,
     pub(crate) spans: Spans,
+    /// Offsets from `start` on that are gaps in the archive, as a leader has last measured them.
+    pub(crate) n_removed: u64,
     /// The credential towards whose share it counts.
     pub(crate) creator: Option<CredentialName>,
 }
@@ -44,6 +46,10 @@ impl Topics {
 
     pub(crate) fn get(&self, topic: TopicId) -> Option<&Topic> {
         self.by_id.get(&topic)
+    }
+
+    pub(crate) fn get_mut(&mut self, topic: TopicId) -> Option<&mut Topic> {
+        self.by_id.get_mut(&topic)
     }
 
     pub(crate) fn was_removed(&self, topic: TopicId) -> bool {
@@ -91,7 +97,8 @@ impl Topics {
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);
         assert!(before.is_none(), "checked by the caller");
         let (start, end, retention, spans) = Default::default();
-        self.by_id.insert(id, Topic { name, start, end, retention, spans, creator: None });
+        self.by_id
+            .insert(id, Topic { name, start, end, retention, spans, n_removed: 0, creator: None });
         id
     }
 
@@ -138,6 +145,7 @@ impl Topics {
     pub(crate) fn move_start(&mut self, topic: TopicId, start: Offset) {
         if let Some(found) = self.by_id.get_mut(&topic) {
             assert!(found.start <= start && start <= found.end, "the start is among the events");
+            found.n_removed = found.n_removed.saturating_sub(start.since(found.start));
             found.start = start;
             found.spans.trim(start);
         }

@@ -34,6 +34,8 @@ pub struct TopicView {
     pub start: Offset,
     /// The next offset.
     pub end: Offset,
+    /// The offsets without the known gaps.
+    pub n_events: u64,
     /// Size of the retained events, with the headers of their sections.
     pub n_bytes: u64,
     pub retention: TopicRetention,
@@ -410,5 +412,6 @@ fn retrying_events_of(
 
 fn topic_view(id: TopicId, topic: &Topic) -> TopicView {
     let &Topic { ref name, start, end, retention, ref spans, .. } = topic;
-    TopicView { id, name: name.clone(), start, end, n_bytes: spans.n_bytes(), retention }
+    let n_events = end.since(start).saturating_sub(topic.n_removed);
+    TopicView { id, name: name.clone(), start, end, n_events, n_bytes: spans.n_bytes(), retention }
 }

@@ -258,7 +258,11 @@ impl Simulation {
                 *max_bytes = ROWS_BYTES.min(*max_bytes);
                 self.rng.below(10 * MS)
             }
-            Task::Replica(DiskTask::UpdateArchive { .. } | DiskTask::StoreEvents { .. }) => {
+            Task::Replica(
+                DiskTask::UpdateArchive { .. }
+                | DiskTask::Compact { .. }
+                | DiskTask::StoreEvents { .. },
+            ) => {
                 self.stats.archive_writes += 1;
                 MS + self.disk_delay(at)
             }

@@ -18,7 +18,7 @@ use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
-use crate::retention::{Retention, TopicRetention};
+use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
 
 /// A command with the version of its encoding.
@@ -279,6 +279,8 @@ pub enum Command {
         /// Whether the nodes wipe their files at once.
         is_urgent: bool,
     },
+    /// Lowers the sizes of topics whose events were compressed or removed in the archive. The leader proposes it.
+    ShrinkTopics(Vec<ArchivedSize>),
 }
 
 /// A change to one credential. The order is persisted.

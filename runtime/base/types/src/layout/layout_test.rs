@@ -156,7 +156,7 @@ fn declarations() -> impl Strategy<Value = Command> {
 fn purges() -> impl Strategy<Value = Command> {
     let age = || any::<u64>().prop_map(std::time::Duration::from_millis);
     let of_topic = (prop::option::of(age()), any::<Option<u64>>(), any::<bool>())
-        .prop_map(|(age, bytes, drops)| TopicRetention { age, bytes, drops });
+        .prop_map(|(age, bytes, drops)| TopicRetention { age, bytes, drops, compacts: !drops });
     prop_oneof![
         any::<u64>().prop_map(|index| Command::Purge { index: LogIndex::new(index) }),
         (age(), any::<u64>()).prop_map(|(age, bytes)| Command::Trim {
@@ -404,6 +404,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::ChangeCron(_) => 40,
         Command::SkipEvents { .. } => 41,
         Command::Erase { .. } => 42,
+        Command::ShrinkTopics(_) => 43,
     }
 }
 

@@ -31,6 +31,7 @@ use crate::backlog::{Backlog, WaitReason};
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::MemberIdx;
+use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::group_members::{GroupMembers, MemberChange};
 use crate::dispatcher::in_flight::{Reported, SentBatch};
 use crate::dispatcher::key_commits::KeyCommits;
@@ -65,6 +66,7 @@ pub(super) struct GroupDispatcher {
     pub(super) scheduler: Scheduler,
     pub(super) members: GroupMembers,
     pub(super) outcome_queue: OutcomeQueue,
+    gaps: Gaps,
     /// Empty unless the group is stateful.
     pub(super) commits: KeyCommits,
     /// `None` unless the group is stateful.
@@ -176,9 +178,9 @@ impl GroupDispatcher {
         step: &mut StepContext<'_>,
     ) {
         if self.scheduler.is_loading(from) {
-            self.scheduler.end_load(from, result, step);
+            self.scheduler.end_load(from, result, &mut self.gaps, step);
         } else {
-            self.scan.end_read(from, result, step);
+            self.scan.end_read(from, result, &mut self.gaps, step);
         }
     }
 
@@ -207,6 +209,7 @@ impl GroupDispatcher {
                 (&mut self.scheduler, &mut self.outcome_queue),
                 step,
             ),
+            PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
             PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
         }
     }
@@ -221,6 +224,7 @@ impl GroupDispatcher {
             PendingProposal::Keys { keys, .. } => {
                 self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
             }
+            PendingProposal::Gaps(acks) => self.gaps.proposal_lost(acks, now_ms),
             PendingProposal::Timers => {
                 self.timers.iter_mut().for_each(|it| it.proposal_lost(now_ms))
             }
@@ -289,7 +293,8 @@ impl GroupDispatcher {
     pub(super) fn is_group_idle(&self) -> bool {
         let events = self.scheduler.events();
         let is_quota_full = self.outcome_queue.is_quota_full();
-        events.n_delivered() == if is_quota_full { events.count(Stage::DeadLettering) } else { 0 }
+        let n_stuck = if is_quota_full { events.count(Stage::DeadLettering) } else { 0 };
+        events.n_delivered() == n_stuck && self.gaps.is_empty()
     }
 
     /// For how long the group has nothing to do; `None` if time alone brings no work.
@@ -332,8 +337,9 @@ impl GroupDispatcher {
         self.scheduler.set_candidates(self.members.candidates(step.sessions));
         let poison_wait_ms = self.poison_events_wait_until_ms(step);
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
+        let may_read = self.gaps.is_empty();
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
-        let must_scan = !self.commits.is_empty() && 0 < self.scheduler.n_unread();
+        let must_scan = may_read && !self.commits.is_empty() && 0 < self.scheduler.n_unread();
         while must_scan && self.scan_reported(step) {}
         let rest = self.commits.propose((&mut self.scheduler, &mut self.outcome_queue), step);
         for (id, mut result) in rest.failures {
@@ -341,7 +347,7 @@ impl GroupDispatcher {
         }
         // Delivering makes room for new events, and new events give more to deliver.
         loop {
-            let has_scanned = is_served && self.scan_events(may_deliver, step);
+            let has_scanned = is_served && may_read && self.scan_events(may_deliver, step);
             if is_served {
                 self.scheduler.open_gates();
             }
@@ -353,15 +359,16 @@ impl GroupDispatcher {
                 break;
             }
         }
-        if is_served || must_scan {
+        if (is_served && may_read) || must_scan {
             self.scan.request_reads(step);
         }
-        if is_served {
+        if is_served && may_read {
             self.scheduler.request_loads(step);
         }
         self.scheduler.request_rows(rest.unread, step);
         self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
+        self.gaps.propose(step);
         self.update_pauses(step);
         // A member that is not connected gets this when it resumes.
         for (member_idx, batches) in self.scheduler.take_confirmations() {
@@ -422,6 +429,7 @@ impl GroupDispatcher {
             .chain(self.scan.wakes_ms())
             .chain(self.scheduler.row_wake_ms())
             .chain(self.commits.wake_ms())
+            .chain(self.gaps.wake_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));

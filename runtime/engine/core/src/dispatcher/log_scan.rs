@@ -16,12 +16,15 @@ use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::dispatcher::event_history::EventHistory;
+use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::step::StepContext;
 use crate::output::PauseReason;
 use crate::task::{EventRead, ReadResult};
 
-/// Fetched events of one group that are not scanned yet. Each subscription may exceed it by one block.
+/// Fetched events of one group that are not scanned yet. Each subscription may exceed it by one read.
 const FETCHED_BYTES_MAX: usize = 8 * READ_STEP_BYTES;
+/// With smaller reads, a group with many topics would decompress each chunk of the archive many times.
+const READ_BYTES_MIN: usize = READ_STEP_BYTES / 8;
 /// Concurrent reads of one scan.
 const READS_IN_FLIGHT_MAX: usize = 8;
 /// Pause after a read that found nothing although there are events.
@@ -96,7 +99,8 @@ impl LogScan {
 
     /// Starts the reads that the scan waits for.
     pub(super) fn request_reads(&mut self, step: &mut StepContext<'_>) {
-        let max_bytes = READ_STEP_BYTES.min(FETCHED_BYTES_MAX / self.subscriptions.len().max(1));
+        let max_bytes = (FETCHED_BYTES_MAX / self.subscriptions.len().max(1))
+            .clamp(READ_BYTES_MIN, READ_STEP_BYTES);
         for &topic in &self.behind {
             if self.n_reads_in_flight < READS_IN_FLIGHT_MAX
                 && let Some(subscription) = self.subscriptions.get_mut(&topic)
@@ -113,11 +117,12 @@ impl LogScan {
         &mut self,
         (topic, from): (TopicId, Offset),
         result: ReadResult,
+        gaps: &mut Gaps,
         step: &mut StepContext<'_>,
     ) {
         if self.subscriptions.get(&topic).is_some_and(|it| it.is_reading_from(from)) {
             self.n_reads_in_flight -= 1;
-            self.change(topic, |subscription| subscription.end_read(result, step));
+            self.change(topic, |subscription| subscription.end_read(result, gaps, step));
             self.update_behind(topic);
         }
     }
@@ -329,10 +334,10 @@ impl SubscriptionReader {
     }
 
     /// The result of a read.
-    fn end_read(&mut self, result: ReadResult, step: &mut StepContext<'_>) {
+    fn end_read(&mut self, result: ReadResult, gaps: &mut Gaps, step: &mut StepContext<'_>) {
         self.reading_from = None;
         let added = match result {
-            ReadResult::Blocks(blocks) => self.take_blocks(&blocks),
+            ReadResult::Blocks(blocks) => self.take_blocks(&blocks, gaps),
             ReadResult::End => return self.read_after_ms = step.now_ms + PAUSE_AFTER_END_MS,
             ReadResult::Failed(message) => Err(message),
         };
@@ -348,20 +353,35 @@ impl SubscriptionReader {
 
     /// The log can be ahead of the effects that the dispatcher has seen. Such blocks are left out:
     /// earlier events of another topic may still be unknown.
-    fn take_blocks(&mut self, blocks: &[Block]) -> Result<(), String> {
-        for Block { offset_range, index, at, records, .. } in blocks {
-            let end = offset_range.first.plus(offset_range.n_events.into());
-            if self.end < end {
+    fn take_blocks(&mut self, blocks: &[Block], gaps: &mut Gaps) -> Result<(), String> {
+        for block in blocks {
+            let Range { start, end } = block.offsets();
+            if self.end <= start || (self.end < end && !block.is_gap()) {
                 break;
             }
-            if self.fetched < offset_range.first {
+            if self.fetched < start {
                 return Err("the read skipped events".to_owned());
             }
-            if self.fetched < end {
-                self.add_fetched(offset_range.first, (*index, *at), records);
+            if self.fetched < end && block.is_gap() {
+                self.skip_gap(end.min(self.end), gaps);
+            } else if self.fetched < end {
+                self.add_fetched(start, (block.index, block.at), &block.records);
             }
         }
         Ok(())
+    }
+
+    /// Passes a gap up to `end`. Its settled offsets get no second ack, which would settle a redriven dead letter.
+    fn skip_gap(&mut self, end: Offset, gaps: &mut Gaps) {
+        let start = mem::replace(&mut self.fetched, end);
+        let before = self.settled_ahead.range(..start).next_back();
+        let mut next = start;
+        for (&first, &last) in before.into_iter().chain(self.settled_ahead.range(start..end)) {
+            gaps.add(self.topic, next..first);
+            next = next.max(last);
+        }
+        gaps.add(self.topic, next..end);
+        self.settle(start..end);
     }
 
     /// Reports that events cannot be read. The same read is repeated later: no event is ever

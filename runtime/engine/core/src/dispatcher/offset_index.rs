@@ -50,6 +50,23 @@ impl OffsetIndex {
         })
     }
 
+    /// The events in a range.
+    pub(super) fn range(
+        &self,
+        topic: TopicId,
+        Range { start, end }: Range<Offset>,
+    ) -> impl Iterator<Item = TrackedId> {
+        let read =
+            self.read.get(&topic).into_iter().flat_map(move |SortedOffsets { entries, .. }| {
+                let first = entries.partition_point(|entry| entry.0 < start);
+                entries
+                    .range(first..)
+                    .take_while(move |entry| entry.0 < end)
+                    .filter_map(|entry| entry.1)
+            });
+        read.chain(self.others.range((topic, start)..(topic, end)).map(|(_, &id)| id))
+    }
+
     /// Removes the events in a range, and appends their ids to `removed`.
     pub(super) fn remove(
         &mut self,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::id::{GroupId, Token, TopicId};
-use tidings_types::layout::acks::FailedAttempt;
+use tidings_types::layout::acks::{Acks, FailedAttempt};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{GroupEpoch, Offset};
@@ -37,6 +37,8 @@ pub(super) enum PendingProposal {
     },
     /// Timers that fire.
     Timers,
+    /// The acks of offsets without events.
+    Gaps(Acks),
 }
 
 /// The content of a proposal of the [outcome queue](crate::dispatcher::outcome_queue).

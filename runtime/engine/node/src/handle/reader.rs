@@ -100,7 +100,7 @@ impl EventReader {
         self.commands.inspect_replica(query).await?.ok_or_else(missing)
     }
 
-    /// Reads events from `from` on, until `each` returns a value or the topic ends.
+    /// Reads events from `from` on, until `each` returns a value or the topic ends. It skips gaps.
     pub async fn scan<T>(
         &self,
         topic: TopicId,
@@ -110,16 +110,13 @@ impl EventReader {
         let mut next = from;
         loop {
             let blocks = self.blocks(topic, next, READ_STEP_BYTES).await?;
-            let before = next;
+            let Some(end) = blocks.last().map(Block::end) else { return Ok(None) };
             for stored in events_from(&blocks, next) {
-                next = stored.offset.next();
                 if let Some(found) = each(stored) {
                     return Ok(Some(found));
                 }
             }
-            if next == before {
-                return Ok(None);
-            }
+            next = end;
         }
     }
 
@@ -152,6 +149,8 @@ impl EventReader {
                 continue;
             };
             let look = |StoredEvent { offset, event, .. }| {
+                // A range can end in a gap.
+                while ranges.next_if(|range| range.end <= offset).is_some() {}
                 if ranges.peek().is_some_and(|range| range.contains(&offset)) {
                     if forgotten.matches(&name, event.kind()) && !kept.matches(&name, event.kind())
                     {
@@ -170,7 +169,7 @@ impl EventReader {
         Ok(UnsettledOfType { n_events, n_keys: keys.len() as u64 })
     }
 
-    /// The event at this offset. `None` at the end of the topic.
+    /// The event at this offset. `None` in a gap, and at the end of the topic.
     pub async fn event_at(
         &self,
         topic: TopicId,
@@ -186,10 +185,20 @@ impl EventReader {
         offset: Offset,
     ) -> Result<Option<StoredEvent>, ReadError> {
         let blocks = self.blocks(topic, offset, 1).await?;
-        Ok(blocks.first().and_then(|block| {
+        Ok(blocks.iter().find_map(|block| {
             let event = block.event(offset)?;
             Some(StoredEvent { topic, offset, stored_ms: block.stored_ms, event })
         }))
+    }
+
+    /// When the event at this offset was stored; in a gap, about when the gap ends. `None` at the end of the topic.
+    pub async fn stored_ms_at(
+        &self,
+        topic: TopicId,
+        offset: Offset,
+    ) -> Result<Option<u64>, ReadError> {
+        let blocks = self.blocks(topic, offset, 1).await?;
+        Ok(blocks.iter().find(|block| offset < block.end()).map(|block| block.stored_ms))
     }
 
     /// The first of these events that was stored at the wall time `since_ms` or later, or their end.
@@ -307,20 +316,11 @@ fn read_error(
 /// The events of these blocks at `from` and after. The checksum was verified when the block was
 /// read, so events can always be decoded.
 fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEvent> {
-    let of_block = move |block: &Block| {
-        let (topic, first) = (block.offset_range.topic, block.offset_range.first);
-        let numbered = (0..).zip(block.records.events());
-        let numbered = numbered.map_while(move |(n, event)| {
-            Some(StoredEvent {
-                topic,
-                offset: first.plus(n),
-                stored_ms: block.stored_ms,
-                event: event.ok()?,
-            })
-        });
-        numbered.filter(move |stored| from <= stored.offset).collect::<Vec<_>>()
-    };
-    blocks.iter().flat_map(of_block)
+    blocks.iter().flat_map(move |block| {
+        let (topic, stored_ms) = (block.offset_range.topic, block.stored_ms);
+        let events = block.events().filter(move |(offset, _)| from <= *offset);
+        events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, event })
+    })
 }
 
 #[cfg(test)]

@@ -244,8 +244,8 @@ impl Admin {
     async fn newest_stored_ms(&self, spans: &[Span]) -> Result<u64, FindError> {
         let mut newest_ms = 0;
         for span in spans {
-            let last = self.reader.stored_event_at(span.topic, Offset::new(span.end.get() - 1));
-            newest_ms = newest_ms.max(last.await?.map_or(0, |last| last.stored_ms));
+            let last = self.reader.stored_ms_at(span.topic, Offset::new(span.end.get() - 1));
+            newest_ms = newest_ms.max(last.await?.unwrap_or_default());
         }
         Ok(newest_ms)
     }

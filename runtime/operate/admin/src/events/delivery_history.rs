@@ -83,7 +83,8 @@ impl Admin {
             let (name, from, start) = (topic.to_string(), offset.get(), view.start.get());
             return Err(ReadError::BelowStart { name, from, start }.into());
         }
-        let missing = || FindError::NotFound { what: format!("event {topic}@{}", offset.get()) };
+        let why = if offset < view.end { ", which was compacted or erased," } else { "" };
+        let missing = || FindError::NotFound { what: format!("event {topic}@{offset}{why}") };
         self.reader.stored_event_at(view.id, offset).await?.ok_or_else(missing)
     }
 

@@ -26,6 +26,7 @@ const SEARCH_MAX: Duration = Duration::from_secs(1);
 /// Events that are read in one step: few at first, because they can be large.
 const STEP_FIRST: u64 = 64;
 const STEP_MAX: u64 = 1_000;
+const SPARSE_STEP_MAX: u64 = 32 * STEP_MAX;
 /// Size of the found events that are in memory together.
 const FOUND_BYTES_MAX: usize = 8 << 20;
 /// Time limit of a lookup that a caller has asked for.
@@ -120,8 +121,9 @@ impl Admin {
                 break;
             }
             let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
-            let mut found = VecDeque::new();
+            let (mut found, mut n_read) = (VecDeque::new(), 0);
             let collect = |StoredEvent { offset, event, .. }| {
+                n_read += 1;
                 if offset < end && matches(&event) {
                     n_bytes += event.encoded_bytes();
                     found.push_back((offset, event));
@@ -140,7 +142,9 @@ impl Admin {
             let first_kept = found.front().map(|(offset, _)| *offset);
             end = first_kept.filter(|_| is_cut).unwrap_or(start);
             events.extend(found.into_iter().rev());
-            step = STEP_MAX.min(2 * step);
+            // Gaps cost nothing, so steps through a compacted topic can be longer.
+            let step_max = if n_read < STEP_MAX / 2 { SPARSE_STEP_MAX } else { STEP_MAX };
+            step = step_max.min(2 * step);
         }
         Ok(SearchPage { events, searched_to: end })
     }
@@ -297,9 +301,11 @@ impl Admin {
             return Ok(None);
         }
         let first = self.reader.first_stored_since(topic, start..end, *times.start()).await?;
+        let mut n_read = 0_u64;
         let each = |stored: StoredEvent| {
+            n_read += 1;
             let is_over = *times.end() < stored.stored_ms
-                || (stored.offset.get().is_multiple_of(EVENTS_PER_CHECK) && is_late());
+                || (n_read.is_multiple_of(EVENTS_PER_CHECK) && is_late());
             if is_over { Some(None) } else { each(stored).map(Some) }
         };
         Ok(self.reader.scan(topic, first, each).await?.flatten())

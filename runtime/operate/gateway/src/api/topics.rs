@@ -76,7 +76,7 @@ pub(super) fn parse_bytes(field: &str, text: &str) -> Result<Option<u64>, Proble
 }
 
 pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<TopicChangeInfo> {
-    let (name, TopicSettings { age, bytes, overrun }) =
+    let (name, TopicSettings { age, bytes, overrun, compact }) =
         (topic(call.path.topic)?, api.read_json(call.request).await?);
     let overrun: Option<Overrun> = field(error_codes::WRONG_SHAPE, "overrun", overrun)?;
     let age = age.as_deref().map(parse_age).transpose()?;
@@ -84,6 +84,7 @@ pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<Topic
     let change = |retention: &mut TopicRetention| {
         retention.age = age.unwrap_or(retention.age);
         retention.bytes = bytes.unwrap_or(retention.bytes);
+        retention.compacts = compact.unwrap_or(retention.compacts);
         retention.drops = overrun.map_or(retention.drops, |overrun| overrun == Overrun::Drop);
     };
     ok(&api.admin().change_retention(&name, change, call.query.dry_run).await?)

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use tidings_log::DiskSpace;
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
-use tidings_types::limits::DISK_LOW_BYTES;
+use tidings_types::limits::{CHECKPOINT_INTERVAL, DISK_LOW_BYTES};
 
 use super::Replica;
 use crate::admission::{has_disk_space, is_growing_command};
@@ -18,6 +19,8 @@ const SHARES_CHECK_BYTES: u64 = 1 << 20;
 /// Rows take several times their size in the log and the store, and the spare space does not show them before they
 /// are applied. So commands that add rows wait while this fraction of the spare space is not committed.
 const UNCOMMITTED_FRACTION: u64 = 16;
+/// The time between two commands with archived sizes, if many topics have shrunk.
+const SHRINK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// The bytes by which the state of a group may grow. Only a leader knows that.
@@ -67,6 +70,7 @@ impl Replica {
             self.proposals.admit_own(Command::Checkpoint, now.mono);
         }
         if self.checkpoints.must_check_retention(now.mono) {
+            self.follow_archive(now);
             self.apply_retention(now);
         }
     }
@@ -90,6 +94,30 @@ impl Replica {
         }
     }
 
+    /// Proposes the sizes of events that have shrunk in the archive, and the checkpoint that further events need
+    /// to get there in time.
+    fn follow_archive(&mut self, now: StepTime) {
+        let (state, archive) = (self.applier.state(), self.reader.archive());
+        let sizes = state.due_archived_sizes(|topic, offsets| {
+            let is_archived = offsets.end <= archive.first_missing(topic, offsets.start);
+            is_archived.then(|| archive.size_of(topic, offsets))
+        });
+        // The own commands of a leader skip admission, and this one frees no space.
+        if !sizes.is_empty() && self.reader.space().max(self.majority.space) == DiskSpace::Available
+        {
+            self.proposals.admit_own(Command::ShrinkTopics(sizes), now.mono);
+            self.checkpoints.check_retention_within(SHRINK_INTERVAL);
+        }
+        let interval = self.retention.archive_after / 2;
+        self.checkpoints.check_retention_within(interval);
+        if interval < CHECKPOINT_INTERVAL
+            && state.lacks_purge_point(interval, self.clock.read_ms(now))
+            && self.checkpoints.is_due(state.applied(), u64::MAX, now.mono)
+        {
+            self.proposals.admit_own(Command::Checkpoint, now.mono);
+        }
+    }
+
     /// Proposes the trim and the purge that are due.
     fn apply_retention(&mut self, now: StepTime) {
         let (state, retention, now_ms) =
@@ -99,7 +127,8 @@ impl Replica {
         }
         // Otherwise a quarter of the log may be garbage.
         let is_low = self.spare_bytes() < DISK_LOW_BYTES.max(self.reader.log_bytes() / 4);
-        if let Some(index) = state.due_purge(&retention, now_ms, is_low) {
+        let by_age = state.due_archiving(retention.archive_after, now_ms, self.spare_bytes());
+        if let Some(index) = state.due_purge(&retention, now_ms, is_low).max(by_age) {
             self.proposals.admit_own(Command::Purge { index }, now.mono);
         } else if is_low && self.proposals.n_bytes() == 0 {
             self.checkpoints.check_retention_soon();

@@ -38,6 +38,9 @@ pub(crate) enum Command {
         /// Whether retention keeps or drops events that a group has not settled: keep or drop
         #[arg(long, group = "settings")]
         overrun: Option<String>,
+        /// Keep only the newest event of each key, for ever unless the topic has an age or a size; --compact=false ends that
+        #[arg(long, group = "settings", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        compact: Option<bool>,
         /// Only show how many events the settings would delete
         #[arg(long)]
         dry_run: bool,
@@ -83,8 +86,9 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let name = &topic.name;
             output.next(&[&format!("tidings publish {name} '{{}}' --type example.v1")]);
         }
-        Command::Set { topic, age, bytes, overrun, dry_run } => {
-            let (query, body) = (DryRunQuery { dry_run }, TopicSettings { age, bytes, overrun });
+        Command::Set { topic, age, bytes, overrun, compact, dry_run } => {
+            let (query, body) =
+                (DryRunQuery { dry_run }, TopicSettings { age, bytes, overrun, compact });
             let change = server.call(ChangeTopic::request(&topic, &query, &body)).await?;
             output.one(&change, |change| change_text(change, dry_run))?;
             output.next(&[&format!("tidings topic show {}", change.topic.name)]);
@@ -92,7 +96,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Rm { topic, dry_run } => {
             let topic = server.call(RemoveTopic::request(&topic, &DryRunQuery { dry_run })).await?;
             output.one(&topic, |topic| {
-                let n_events = count_noun(topic.end.saturating_sub(topic.start), "event");
+                let n_events = count_noun(topic.events, "event");
                 format!("topic {} with {n_events} {}", topic.name, removed(dry_run))
             })?;
             output.next(&["tidings topic ls"]);
@@ -102,7 +106,6 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
 }
 
 fn cells(topic: &TopicInfo) -> Vec<String> {
-    let n_events = topic.end.saturating_sub(topic.start);
     let groups = match topic.groups.as_slice() {
         [] => "-".to_owned(),
         groups => groups.join(", "),
@@ -122,7 +125,7 @@ fn cells(topic: &TopicInfo) -> Vec<String> {
     let [start, end] = [topic.start, topic.end].map(|offset| offset.to_string());
     vec![
         topic.name.clone(),
-        count(n_events),
+        count(topic.events),
         start,
         end,
         show_rounded_size(topic.bytes),
@@ -135,7 +138,8 @@ fn kept_text(retention: &RetentionInfo) -> String {
     let own = retention.bytes.map(|n_bytes| format!(" or {}", show_size(n_bytes)));
     let shared =
         retention.shared_bytes.map(|n_bytes| format!(" or a share of {}", show_size(n_bytes)));
-    format!("{}{}", retention.age, own.or(shared).unwrap_or_default())
+    let compacted = if retention.compact { ", compacted" } else { "" };
+    format!("{}{}{compacted}", retention.age, own.or(shared).unwrap_or_default())
 }
 
 fn change_text(
@@ -153,8 +157,12 @@ fn change_text(
         ),
     };
     let kept = kept_text(&topic.retention);
+    let later = match topic.retention.compact {
+        true => ", and later every settled event whose key has a newer one",
+        false => "",
+    };
     format!(
-        "topic {} {keeps} events: {kept}, overrun {}; that {deletes} {deleted} now",
+        "topic {} {keeps} events: {kept}, overrun {}; that {deletes} {deleted} now{later}",
         topic.name, topic.overrun
     )
 }

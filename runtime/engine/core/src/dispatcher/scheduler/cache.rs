@@ -10,12 +10,14 @@
 //! | behind another event of their key | half; or full, up to an equal share for each worker |
 //! | that can start | full; and always one, if no other event is ready |
 
+use tidings_log::Block;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::{READ_AHEAD_EVENTS, READ_PAST_AFTER, READ_STEP_BYTES};
 use tidings_types::seam::millis;
 
 use super::Scheduler;
 use crate::dispatcher::breaker::EventRef;
+use crate::dispatcher::gaps::Gaps;
 use crate::dispatcher::key_table::{AttemptKind, Queue};
 use crate::dispatcher::log_scan::{PAUSE_AFTER_END_MS, PAUSE_AFTER_FAILURE_MS};
 use crate::dispatcher::step::StepContext;
@@ -183,6 +185,7 @@ impl Scheduler {
         &mut self,
         from: EventRef,
         result: ReadResult,
+        gaps: &mut Gaps,
         step: &mut StepContext<'_>,
     ) {
         self.cache.loads.retain(|&(_, event)| event != from);
@@ -193,9 +196,12 @@ impl Scheduler {
         };
         let mut is_found = false;
         for block in blocks {
-            let first = block.offset_range.first;
-            for (n, event) in (0..).zip(block.records.events().map_while(Result::ok)) {
-                let at = (from.0, first.plus(n));
+            if block.is_gap() {
+                is_found |= block.offset_range.contains(from.1);
+                self.note_gap(&block, gaps);
+            }
+            for (offset, event) in block.events() {
+                let at = (from.0, offset);
                 is_found |= at == from;
                 let is_read = |id: &TrackedId| self.get(*id).order.is_some();
                 if let Some(id) = self.find(at).filter(is_read) {
@@ -207,6 +213,16 @@ impl Scheduler {
             self.load_failed(from, "the read did not return the event".to_owned(), step);
         } else if self.cache.unreadable == Some(from) {
             self.load_succeeded(step);
+        }
+    }
+
+    /// The deferred events in a gap were removed after the scan. They hold up their keys until they are settled.
+    fn note_gap(&self, gap: &Block, gaps: &mut Gaps) {
+        for id in self.index.range(gap.offset_range.topic, gap.offsets()) {
+            let tracked = self.get(id);
+            if tracked.stage() == Stage::Waiting && self.payload(id).is_none() {
+                gaps.add(tracked.topic, tracked.offset..tracked.offset.next());
+            }
         }
     }
 

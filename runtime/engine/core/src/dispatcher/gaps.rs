@@ -1,0 +1,80 @@
+//! Gaps: offsets whose events were compacted or erased. The leader acks them without a handler.
+//!
+//! A group reads no further until those acks are committed. The next leader may still have the removed events, and would
+//! otherwise deliver an old event of a key after a newer one was handled. All gaps of a read share one commit.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::ops::Range;
+
+use tidings_types::id::TopicId;
+use tidings_types::layout::acks::{AckRange, Acks};
+use tidings_types::offset::Offset;
+
+use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
+use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::step::StepContext;
+
+/// The ranges in one section.
+const RANGES_MAX: usize = 8_192;
+
+/// The gaps that a group has read, until their acks are committed.
+#[derive(Debug, Default)]
+pub(super) struct Gaps {
+    unproposed: BTreeMap<TopicId, Vec<AckRange>>,
+    n_in_flight: usize,
+    /// Nothing is proposed before this time.
+    propose_after_ms: u64,
+}
+
+impl Gaps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.n_in_flight == 0 && self.unproposed.is_empty()
+    }
+
+    /// Adds unsettled offsets of one block, if there are any.
+    pub(super) fn add(&mut self, topic: TopicId, Range { start, end }: Range<Offset>) {
+        if end <= start {
+            return;
+        }
+        let len = u32::try_from(end.since(start)).expect("a block has no more offsets");
+        let ranges = self.unproposed.entry(topic).or_default();
+        match ranges.last_mut() {
+            Some(last)
+                if last.start.plus(last.len.into()) == start && len <= u32::MAX - last.len =>
+            {
+                last.len += len
+            }
+            _ => ranges.push(AckRange { start, len }),
+        }
+    }
+
+    pub(super) fn propose(&mut self, step: &mut StepContext<'_>) {
+        if self.wake_ms().is_none_or(|at_ms| step.now_ms < at_ms) {
+            return;
+        }
+        for (topic, ranges) in mem::take(&mut self.unproposed) {
+            for ranges in ranges.chunks(RANGES_MAX).map(<[_]>::to_vec) {
+                let acks = Acks { group: step.group, topic, ranges, failed_attempts: Vec::new() };
+                let body = acks.encode();
+                self.n_in_flight += 1;
+                step.propose(PendingProposal::Gaps(acks), body);
+            }
+        }
+    }
+
+    pub(super) const fn proposal_applied(&mut self) {
+        self.n_in_flight -= 1;
+    }
+
+    pub(super) fn proposal_lost(&mut self, acks: Acks, now_ms: u64) {
+        self.n_in_flight -= 1;
+        self.unproposed.entry(acks.topic).or_default().extend(acks.ranges);
+        self.propose_after_ms = now_ms + LOST_PAUSE_MS;
+    }
+
+    /// When acks that have to wait can be proposed.
+    pub(super) fn wake_ms(&self) -> Option<u64> {
+        (!self.unproposed.is_empty()).then_some(self.propose_after_ms)
+    }
+}

@@ -1,0 +1,49 @@
+//! The chunks of archive files that were read in part, so that the next read need not decompress them again.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use tidings_types::offset::Offset;
+
+use crate::archive_name::ArchiveName;
+use crate::block::Block;
+
+const BYTES_MAX: usize = 8 << 20;
+const CHUNKS_MAX: usize = 256;
+
+/// A file, and the first offset of one of its chunks.
+pub(crate) type ChunkId = (ArchiveName, Offset);
+
+/// The most recently used chunk comes first.
+#[derive(Default)]
+pub(crate) struct ChunkCache(Mutex<VecDeque<CachedChunk>>);
+
+struct CachedChunk {
+    id: ChunkId,
+    blocks: Vec<Block>,
+    n_bytes: usize,
+}
+
+impl ChunkCache {
+    /// Removes a chunk. A reader that does not reach its end puts it back.
+    pub(crate) fn take(&self, id: ChunkId) -> Option<Vec<Block>> {
+        let mut chunks = self.lock();
+        let idx = chunks.iter().position(|chunk| chunk.id == id)?;
+        chunks.remove(idx).map(|chunk| chunk.blocks)
+    }
+
+    pub(crate) fn put(&self, id: ChunkId, blocks: Vec<Block>) {
+        let n_bytes = blocks.iter().map(|it| size_of::<Block>() + it.records.n_bytes()).sum();
+        let (mut chunks, mut all_bytes) = (self.lock(), 0);
+        chunks.push_front(CachedChunk { id, blocks, n_bytes });
+        chunks.truncate(CHUNKS_MAX);
+        chunks.retain(|chunk| {
+            all_bytes += chunk.n_bytes;
+            all_bytes <= BYTES_MAX
+        });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChunk>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
