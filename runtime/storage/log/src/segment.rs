@@ -27,8 +27,9 @@ pub(crate) const DIR: &str = "log";
 const MAGIC: u32 = 0x4745_5354; // "TSEG"
 const HEADER_BYTES: usize = SEGMENT_HEADER_BYTES as usize;
 const FILL_BYTES: usize = 1 << 20;
-/// Size after which a fill is synced, so that the log's own syncs never wait for the whole fill.
-const FILL_SYNC_BYTES: u64 = 8 << 20;
+/// Size after which a fill is synced, so that the log's own syncs never wait for the whole fill. Each such sync
+/// commits the journal of the file system and delays the log, almost as much for 256 KiB as for this size.
+const FILL_SYNC_BYTES: u64 = 2 << 20;
 
 /// The decoded header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +156,7 @@ impl Segment {
     ) -> io::Result<Arc<dyn File>> {
         let file = disk.create(path)?;
         let is_allocated = file.allocate(self.size)?;
-        let mut done = 0;
+        let (mut done, mut synced) = (0, 0);
         while done < self.size {
             let speed = throttle.speed(done, self.size)?;
             let step = match speed {
@@ -166,8 +167,9 @@ impl Segment {
             let end = self.size.min(done + step);
             zero(&*file, done, end)?;
             done = end;
-            if done < self.size {
+            if done < self.size && FILL_SYNC_BYTES <= done - synced {
                 file.sync()?;
+                synced = done;
             }
             if speed == FillSpeed::Throttled {
                 throttle.pause(done, self.size);
