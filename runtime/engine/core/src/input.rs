@@ -51,6 +51,8 @@ pub enum Input<R> {
         /// Returned in [`Output::Reply`](crate::Output::Reply).
         reply: R,
     },
+    /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
+    AnnounceCommit,
     /// Transfers leadership to another replica, because this node is about to stop.
     TransferLeadership { to: NodeId },
     /// The replica has cut off the end of its log, and stops waiting for these nodes.

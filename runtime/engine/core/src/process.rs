@@ -348,6 +348,7 @@ impl<R> Process<R> {
             Input::EditState { group, edit, reply } => {
                 self.edit_state(now, (group, edit), reply, out)
             }
+            Input::AnnounceCommit => self.step_replica(now, ReplicaInput::AnnounceCommit, out),
             Input::TransferLeadership { to } => {
                 self.step_replica(now, ReplicaInput::TransferLeadership { to }, out);
             }

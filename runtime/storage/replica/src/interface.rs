@@ -100,6 +100,8 @@ pub enum Input {
     },
     /// [`DiskTask::ImportRows`] has failed. The leader sends the snapshot again.
     ImportFailed,
+    /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
+    AnnounceCommit,
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
     /// transfer is given up.

@@ -102,6 +102,8 @@ impl ReplicaOptions {
             max_election_tick: self.timeouts.election_ticks_end(),
             pre_vote: true,
             check_quorum: true,
+            // See `ready/commit_notice.rs`.
+            skip_bcast_commit: true,
             max_size_per_msg: MESSAGE_BYTES_MAX as u64,
             max_inflight_msgs: MESSAGES_AT_ONCE,
             max_uncommitted_size: TAIL_PINNED_BYTES_MAX as u64,

@@ -43,6 +43,8 @@ use crate::storage::{ConsensusState, RaftStorage};
 use crate::tail_recovery::{LogEnd, TailRecovery};
 use crate::wire;
 
+mod commit_notice;
+
 mod disk;
 
 mod incoming;
@@ -101,6 +103,8 @@ pub(crate) struct Consensus {
     newest_reported: LogEnd,
     /// Ticks since a write was pending.
     n_idle_ticks: usize,
+    /// When the followers are told of the commit index, unless an entry tells them before.
+    commit_notice_at: Option<Duration>,
 }
 
 /// The work that remains to be done after a Ready.
@@ -146,6 +150,7 @@ impl Consensus {
             nonce: options.seed,
             newest_reported: LogEnd::default(),
             n_idle_ticks: 0,
+            commit_notice_at: None,
         };
         consensus.start_recovery();
         consensus
@@ -228,6 +233,7 @@ impl Consensus {
         message.from = self.raft.raft.id;
         message.set_entries(vec![entry].into());
         self.raft.raft.step(message).ok()?;
+        self.commit_notice_at = None;
         let index = LogIndex::new(self.raft.raft.raft_log.last_index());
         Some((index, self.term()))
     }
@@ -336,6 +342,7 @@ impl Consensus {
             self.send(messages, out);
             self.raft.on_persist_ready(number);
         }
+        self.note_committed(&committed);
         Some(ReadyWork { restored, committed })
     }
 

@@ -143,7 +143,8 @@ impl Replica {
         self.consensus.begin_step(now.mono);
         match input {
             Input::Tick => self.tick(now, out),
-            Input::Wake => {}
+            Input::Wake => self.wake(now),
+            Input::AnnounceCommit => self.consensus.announce_commit(),
             Input::Message { from, bytes } => {
                 if let Err(damage) = self.message(from, bytes, out) {
                     return self.halt(damage, out);
@@ -209,9 +210,10 @@ impl Replica {
         self.settle(now, out);
     }
 
-    /// When [`Input::Wake`] is needed: sections wait for further sections until then.
+    /// When [`Input::Wake`] is needed: sections wait for further sections until then, and a commit notice for an entry.
     pub fn wake_at(&self) -> Option<Duration> {
-        self.proposals.ready_at().filter(|_| self.is_leader)
+        let times = [self.proposals.ready_at(), self.consensus.commit_notice_at()];
+        times.into_iter().flatten().min().filter(|_| self.is_leader)
     }
 
     /// The state as of the last applied entry.
@@ -310,6 +312,12 @@ impl Replica {
         match result {
             Err(Damage::TailLost { .. }) if self.consensus.request_resend(from, out) => Ok(()),
             result => result,
+        }
+    }
+
+    fn wake(&mut self, now: StepTime) {
+        if self.consensus.commit_notice_at().is_some_and(|at| at <= now.mono) {
+            self.consensus.announce_commit();
         }
     }
 
