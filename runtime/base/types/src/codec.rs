@@ -4,8 +4,12 @@
 //! because a corrupt length would otherwise be allocated before it is read. It must consume all
 //! bytes, because the bytes of a longer type could otherwise pass for a shorter type.
 
-use serde::Serialize;
+use std::cell::RefCell;
+
+use bincode::enc::write::SizeWriter;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
 use thiserror::Error;
 
 use crate::limits::{CHECKPOINT_BYTES_MAX, FRAME_BYTES_MAX};
@@ -30,10 +34,49 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
         .expect("our own types always encode")
 }
 
+/// Appends the bytes of [`encode`] to a buffer.
+pub fn encode_into<T: Serialize>(value: &T, buffer: &mut Vec<u8>) {
+    bincode::serde::encode_into_std_write(value, buffer, bincode::config::legacy())
+        .expect("our own types always encode");
+}
+
+/// The number of bytes that [`encode`] returns. No payload is read for this.
+pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
+    let mut size = SizeWriter::default();
+    bincode::serde::encode_into_writer(value, &mut size, bincode::config::legacy())
+        .expect("our own types always encode");
+    size.bytes_written
+}
+
 /// Decodes a message or a command of at most [`FRAME_BYTES_MAX`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let config = bincode::config::legacy().with_limit::<FRAME_BYTES_MAX>();
-    whole(bytes, bincode::serde::decode_from_slice(bytes, config))
+    whole(bytes, bincode::serde::borrow_decode_from_slice(bytes, config))
+}
+
+thread_local! {
+    /// The input of the running [`decode_shared`]. A derived `Deserialize` can pass no context to its fields.
+    static SHARED_INPUT: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
+}
+
+/// Like [`decode`], but fields with [`shared_bytes`] are not copied. They keep all of `bytes` in memory.
+pub fn decode_shared<T: DeserializeOwned>(bytes: &Bytes) -> Result<T, DecodeError> {
+    let outer = SHARED_INPUT.replace(bytes.clone());
+    let decoded = decode(bytes);
+    SHARED_INPUT.set(outer);
+    decoded
+}
+
+/// For `#[serde(deserialize_with)]`: a slice of the input of [`decode_shared`], or else a copy.
+pub fn shared_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    let field = <&[u8]>::deserialize(deserializer)?;
+    Ok(SHARED_INPUT.with_borrow(|input| {
+        if input.as_ptr_range().contains(&field.as_ptr()) {
+            input.slice_ref(field)
+        } else {
+            Bytes::copy_from_slice(field)
+        }
+    }))
 }
 
 /// Decodes a checkpoint of at most twice [`CHECKPOINT_BYTES_MAX`].
@@ -58,6 +101,23 @@ fn whole<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shared_fields_are_slices_of_the_input() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Field(#[serde(deserialize_with = "shared_bytes")] Bytes);
+
+        let fields = [Field("payload".into()), Field(Bytes::new())];
+        let input = Bytes::from(encode(&fields));
+        assert_eq!(encoded_bytes(&fields), input.len());
+        let shared: [Field; 2] = decode_shared(&input).unwrap();
+        assert_eq!(shared, fields);
+        assert_eq!(shared[0].0.as_ptr(), input[size_of::<u64>()..].as_ptr());
+        drop(shared);
+        let copied: [Field; 2] = decode(&input).unwrap();
+        assert!(input.is_unique());
+        assert_eq!(copied, fields);
+    }
 
     #[test]
     fn decoding_rejects_trailing_bytes_and_huge_lengths() {

@@ -17,6 +17,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_replica::CommitMark;
+use tidings_types::codec::shared_bytes;
 use tidings_types::effect::{BatchReply, CommandReply, Refused};
 use tidings_types::id::{NodeId, ProducerId, Token};
 use tidings_types::layout::command::Command;
@@ -28,7 +29,7 @@ use crate::session::{SessionId, ToLeader, ToMember};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
     /// From replica to replica.
-    Raft(Bytes),
+    Raft(#[serde(deserialize_with = "shared_bytes")] Bytes),
     /// Asks whether the receiver leads, and has the entries that the sender has committed. If so, the
     /// sender is connected to it from then on.
     FindLeader(CommitMark),
@@ -48,6 +49,7 @@ pub enum Message {
         /// The producer of the batch. Its later results go to the sender, too.
         producer: ProducerId,
         /// The records section.
+        #[serde(deserialize_with = "shared_bytes")]
         section: Bytes,
     },
     /// The result of a batch.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_types::id::NodeId;
 
+use crate::body::Body;
+
 /// A notification to a node about its link to another node. For each link, `Up` comes before its
 /// first message and `Down` after its last. There is one link per peer at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +27,7 @@ pub trait Carrier: Send + Sync + 'static {
     /// Queues a message of at most [`FRAME_BYTES_MAX`](tidings_types::limits::FRAME_BYTES_MAX)
     /// bytes. Messages of one link keep their order. Without a link the message is dropped: the
     /// sender learns of it by [`LinkEvent::Down`].
-    fn send(&self, to: NodeId, body: Bytes);
+    fn send(&self, to: NodeId, body: Body);
 
     /// Ends the link to this peer, for example because it sent something invalid. The nodes then
     /// connect again.

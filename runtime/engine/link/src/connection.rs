@@ -18,7 +18,8 @@ use tokio_rustls::TlsStream;
 use crate::hello::Hello;
 
 /// rustls reads 4 KiB at a time. With a buffer below it, a busy link needs far fewer system calls.
-const READ_BUFFER_BYTES: usize = 256 << 10;
+/// A node has such a buffer for each instance.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 pub(crate) type Stream = TlsStream<BufReader<TcpStream>>;
 

@@ -5,10 +5,11 @@
 //! ```
 //!
 //! Numbers are little-endian. The receiver has given the token to the sender through the encrypted
-//! connection, so it proves which node sent the frame, and over which link. It is at the end, so
-//! that a message can be sent without copying it.
+//! connection, so it proves which node sent the frame, and over which link.
 
 use bytes::Bytes;
+
+use crate::body::Body;
 
 /// Bytes after the body.
 pub(crate) const TRAILER_BYTES: usize = 9;
@@ -25,23 +26,25 @@ pub(crate) enum Kind {
     Pong = 4,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Frame {
-    pub(crate) body: Bytes,
+/// A frame that has arrived, or with a [`Body`] a frame to send.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Frame<B = Bytes> {
+    pub(crate) body: B,
     pub(crate) token: u64,
     pub(crate) kind: Kind,
 }
 
-impl Frame {
-    /// Does not copy the body if nobody else uses its memory and there is room behind it.
+impl Frame<Body> {
     pub(crate) fn encode(self) -> Vec<u8> {
-        let mut bytes = Vec::from(self.body);
-        bytes.reserve_exact(TRAILER_BYTES);
+        let mut bytes = Vec::with_capacity(self.body.n_bytes() + TRAILER_BYTES);
+        self.body.append_to(&mut bytes);
         bytes.extend_from_slice(&self.token.to_le_bytes());
         bytes.push(self.kind as u8);
         bytes
     }
+}
 
+impl Frame {
     /// `None` if the bytes are no frame.
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         let (rest, &[kind]) = bytes.split_last_chunk()?;
@@ -61,7 +64,7 @@ mod tests {
     #[test]
     fn layout_is_pinned() {
         let frame = Frame { body: Bytes::from_static(b"ab"), token: 0x0102, kind: Kind::Message };
-        let bytes = frame.clone().encode();
+        let bytes = Frame { body: Body::from("ab"), token: frame.token, kind: frame.kind }.encode();
         assert_eq!(bytes, b"ab\x02\x01\0\0\0\0\0\0\x02");
         assert_eq!(Frame::decode(bytes.into()), Some(frame));
     }
@@ -70,16 +73,5 @@ mod tests {
     fn other_bytes_are_no_frame() {
         assert_eq!(Frame::decode(Bytes::from_static(b"\0\0\0\0\0\0\0\x02")), None);
         assert_eq!(Frame::decode(Bytes::from_static(b"\0\0\0\0\0\0\0\0\x09")), None);
-    }
-
-    /// A link carries 100 MB/s, so a body must not be copied without need.
-    #[test]
-    fn a_body_with_room_behind_it_is_not_copied() {
-        let mut body = Vec::with_capacity(100);
-        body.extend_from_slice(b"abc");
-        let address = body.as_ptr();
-        let frame = Frame { body: body.into(), token: 1, kind: Kind::Message };
-        let bytes = frame.encode();
-        assert_eq!(bytes.as_ptr(), address);
     }
 }

@@ -120,10 +120,15 @@ async fn watch(
     let mut ticks = interval(LINK_PING_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let tick = async {
+            ticks.tick().await;
+            // A node whose actor is stuck must send no pings, so that its peers give it up.
+            let _ = network.actor_runtime.spawn(async {}).await;
+        };
         tokio::select! {
             () = session.ended() => return peer.end("the connection was closed"),
             () = peer.ending() => return,
-            _ = ticks.tick() => {
+            () = tick => {
                 let is_up = peer.tick(has_received.swap(false, Ordering::Relaxed));
                 if !is_up && Instant::now() > deadline {
                     return peer.end("link setup timed out");

@@ -20,6 +20,8 @@
 // In reading order; each module uses only the modules above it.
 pub mod certs;
 
+mod body;
+
 mod carrier;
 
 mod options;
@@ -62,6 +64,7 @@ mod links;
 
 pub mod instances;
 
+pub use body::Body;
 pub use carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 pub use links::Links;
 pub use options::{LinkError, LinkOptions};

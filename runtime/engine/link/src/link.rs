@@ -11,10 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_types::limits::{LINK_PING_BYTES, LINK_PING_INTERVAL, LINK_UNCONFIRMED_BYTES_MAX};
 
+use crate::body::Body;
 use crate::frame::{Frame, Kind, TRAILER_BYTES};
 
 /// Queues a frame for the peer. Returns false if the connection is gone.
-pub(crate) type Outlet = Box<dyn Fn(Vec<u8>) -> bool + Send>;
+pub(crate) type Outlet = Box<dyn Fn(Frame<Body>) -> bool + Send>;
 
 /// Even a link with traffic is pinged after this many ticks, to measure the round trip.
 const TICKS_BETWEEN_PINGS_MAX: u32 = 10;
@@ -108,10 +109,10 @@ impl Link {
         if self.is_up() {
             on_up();
         }
-        self.push(Kind::Up, Bytes::new());
+        self.push(Kind::Up, Bytes::new().into());
     }
 
-    pub(crate) fn send(&mut self, now: Duration, message: Bytes) {
+    pub(crate) fn send(&mut self, now: Duration, message: Body) {
         if !self.is_up() {
             return;
         }
@@ -122,7 +123,8 @@ impl Link {
     }
 
     pub(crate) fn receive(&mut self, now: Duration, frame: Frame) -> Option<Received> {
-        if self.end_reason.is_some() {
+        // The thread of the links may have just replaced the link over which the frame came.
+        if self.end_reason.is_some() || !self.is_from_peer(&frame) {
             return None;
         }
         self.bytes_received += (frame.body.len() + TRAILER_BYTES) as u64;
@@ -169,7 +171,7 @@ impl Link {
     }
 
     fn ping(&mut self, now: Duration) {
-        self.push(Kind::Ping, micros(now).to_le_bytes().to_vec().into());
+        self.push(Kind::Ping, micros(now).to_le_bytes().into());
         self.bytes_pinged = self.bytes_sent;
         self.n_ticks_since_ping = 0;
     }
@@ -194,11 +196,11 @@ impl Link {
         self.round_trip = Some(Duration::from_micros(micros(now).saturating_sub(sent_at)));
     }
 
-    fn push(&mut self, kind: Kind, body: Bytes) {
+    fn push(&mut self, kind: Kind, body: Body) {
         let Some(outlet) = self.outlet.as_ref().filter(|_| self.end_reason.is_none()) else {
             return;
         };
-        let n_bytes = (body.len() + TRAILER_BYTES) as u64;
+        let n_bytes = (body.n_bytes() + TRAILER_BYTES) as u64;
         if self.bytes_in_flight() + n_bytes > LINK_UNCONFIRMED_BYTES_MAX {
             let mib = self.bytes_in_flight() >> 20;
             self.end(&format!("peer has not confirmed {mib} MiB"));
@@ -206,7 +208,7 @@ impl Link {
         }
         self.bytes_sent += n_bytes;
         self.has_sent = true;
-        if !outlet(Frame { body, token: self.token, kind }.encode()) {
+        if !outlet(Frame { body, token: self.token, kind }) {
             self.end("the connection is closed");
         }
     }
@@ -241,8 +243,8 @@ mod tests {
         fn open(&mut self, end: usize) -> bool {
             let sent = Arc::clone(&self.sent[end]);
             let mut is_up = false;
-            let outlet = Box::new(move |frame| {
-                sent.lock().unwrap().push(frame);
+            let outlet = Box::new(move |frame: Frame<Body>| {
+                sent.lock().unwrap().push(frame.encode());
                 true
             });
             self.links[end].open(outlet, || is_up = true);
@@ -274,14 +276,14 @@ mod tests {
     fn a_link_is_up_when_both_ends_can_receive() {
         let mut pair = Pair::new();
         assert!(!pair.open(0));
-        pair.links[0].send(NOW, Bytes::from_static(b"lost, because the link is not up"));
+        pair.links[0].send(NOW, Body::from(b"lost, because the link is not up"));
         assert_eq!(pair.deliver(0), []);
         assert!(!pair.links[1].is_up());
         assert!(pair.open(1));
-        pair.links[1].send(NOW, Bytes::from_static(b"first"));
+        pair.links[1].send(NOW, Body::from(b"first"));
         let first = Received::Message(Bytes::from_static(b"first"));
         assert_eq!(pair.deliver(1), [Received::Up, first]);
-        pair.links[0].send(NOW, Bytes::from_static(b"reply"));
+        pair.links[0].send(NOW, Body::from(b"reply"));
         assert_eq!(pair.deliver(0), [Received::Message(Bytes::from_static(b"reply"))]);
     }
 
@@ -292,10 +294,10 @@ mod tests {
         let mut pair = Pair::up();
         let message = Bytes::from(vec![0; 1 << 20]);
         for _ in 0..32 {
-            pair.links[0].send(NOW, message.clone());
+            pair.links[0].send(NOW, message.clone().into());
         }
         assert!(pair.links[0].end_reason().is_some());
-        pair.links[0].send(NOW, Bytes::from_static(b"small enough"));
+        pair.links[0].send(NOW, Body::from(b"small enough"));
         let sent = pair.sent[0].lock().unwrap();
         assert_eq!(sent.iter().filter(|frame| frame.len() > 1 << 20).count(), 31);
     }
@@ -305,7 +307,7 @@ mod tests {
     fn pings_confirm_what_has_arrived() {
         let mut pair = Pair::up();
         for _ in 0..100 {
-            pair.links[0].send(NOW, Bytes::from(vec![0; 1 << 20]));
+            pair.links[0].send(NOW, Body::from(vec![0; 1 << 20]));
             pair.deliver(0);
             pair.deliver(1);
             assert!(pair.links[0].bytes_in_flight() <= LINK_PING_BYTES + (1 << 20));
@@ -340,6 +342,14 @@ mod tests {
         assert_eq!(pair.links[0].end_reason(), None);
         pair.links[0].tick(NOW, false);
         assert_eq!(pair.links[0].end_reason(), Some("no data from the peer for 1s"));
+    }
+
+    #[test]
+    fn a_frame_of_an_earlier_link_is_dropped() {
+        let mut pair = Pair::up();
+        let frame = Frame { body: Bytes::new(), token: 9, kind: Kind::Message };
+        assert_eq!(pair.links[0].receive(NOW, frame), None);
+        assert!(pair.links[0].is_up());
     }
 
     /// Bytes from a peer must not cause a panic, whatever they say.

@@ -10,10 +10,12 @@ use bytes::Bytes;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{FRAME_BYTES_MAX, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX};
 use tokio::net::{TcpSocket, lookup_host};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::{Level, error, info, warn};
 
 use crate::accept::Acceptor;
+use crate::body::Body;
 use crate::carrier::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use crate::credentials::Credentials;
 use crate::frame::Frame;
@@ -76,8 +78,9 @@ impl Links {
         }))
     }
 
-    /// Starts to accept and to dial. The PubSub actor must run. `report` receives
-    /// [`LinkEvent::Up`] and [`LinkEvent::Down`]; it must pass them to the actor in their order,
+    /// Starts to accept and to dial, on the caller's runtime. The PubSub actor must run on `actor_runtime`.
+    ///
+    /// `report` receives [`LinkEvent::Up`] and [`LinkEvent::Down`]; it must pass them to the actor in their order,
     /// without blocking or calling these links.
     ///
     /// # Errors
@@ -88,6 +91,7 @@ impl Links {
     /// If these links were started before.
     pub async fn start(
         &self,
+        actor_runtime: Handle,
         report: impl Fn(LinkEvent) + Send + Sync + 'static,
     ) -> Result<(), LinkError> {
         let only = OnlyLinks::claim().ok_or(LinkError::AlreadyLinked)?;
@@ -111,6 +115,7 @@ impl Links {
             peers: Arc::clone(&self.peers),
             proxies: self.proxies.clone(),
             actor,
+            actor_runtime,
             credentials: Arc::clone(&self.credentials),
             sessions: sessions.map_err(LinkError::Sessions)?,
             report: Box::new(report),
@@ -138,10 +143,10 @@ impl Links {
 }
 
 impl Carrier for Links {
-    fn send(&self, to: NodeId, body: Bytes) {
-        if body.len() > FRAME_BYTES_MAX {
+    fn send(&self, to: NodeId, body: Body) {
+        let n_bytes = body.n_bytes();
+        if n_bytes > FRAME_BYTES_MAX {
             // The peer would end the link, and again after each attempt.
-            let n_bytes = body.len();
             error!(peer = %to, n_bytes, limit = FRAME_BYTES_MAX, "message is too long; not sent");
         } else if let Some(peer) = self.peers.get(to) {
             peer.send(body);

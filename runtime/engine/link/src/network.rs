@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::rand;
+use tokio::runtime::Handle;
 
 use crate::credentials::Credentials;
 use crate::hello::{Hello, Identity};
@@ -18,6 +19,7 @@ pub(crate) struct Network {
     pub(crate) proxies: Addresses,
     /// Number of this node's PubSub actor within the process.
     pub(crate) actor: u64,
+    pub(crate) actor_runtime: Handle,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) sessions: Sessions,
     pub(crate) report: Report,

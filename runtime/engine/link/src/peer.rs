@@ -6,12 +6,12 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use tidings_types::id::NodeId;
 use tidings_types::limits::LINK_CONNECT_TIMEOUT;
 use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
+use crate::body::Body;
 use crate::carrier::{LinkEvent, LinkInfo};
 use crate::frame::Frame;
 use crate::hello::{Identity, Refusal};
@@ -75,7 +75,7 @@ impl Peer {
 
     // Sends a message. Called by the PubSub actor.
 
-    pub(crate) fn send(&self, message: Bytes) {
+    pub(crate) fn send(&self, message: Body) {
         self.on_link(|link, now| link.send(now, message));
     }
 

@@ -23,12 +23,14 @@ use ractor_cluster::{
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::limits::FRAME_BYTES_MAX;
 use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 use tracing::error;
 
+use crate::body::Body;
 use crate::connection::ClusterStream;
-use crate::frame::TRAILER_BYTES;
+use crate::frame::{Frame, TRAILER_BYTES};
 use crate::link::Outlet;
 
 /// The bytes that ractor_cluster adds to a frame, at most.
@@ -129,11 +131,10 @@ impl Session {
         let is_it =
             |cell: &ActorCell| matches!(cell.get_id(), ActorId::Remote { pid, .. } if pid == actor);
         let target = children.into_iter().find(is_it)?;
-        Some(Box::new(move |args| {
-            let variant = String::new();
-            let cast = SerializedMessage::Cast { variant, args, metadata: None };
-            target.send_serialized(cast).is_ok()
-        }))
+        // The link limits the bytes in this queue. The task ends with the outlet.
+        let (outlet, frames) = unbounded_channel();
+        Handle::current().spawn(forward(frames, target));
+        Some(Box::new(move |frame| outlet.send(frame).is_ok()))
     }
 
     pub(crate) async fn ended(&mut self) {
@@ -168,6 +169,17 @@ impl Session {
             Some(Event::Opened(session)) => self.actor = Some(session),
             Some(Event::Ready) => self.is_ready = true,
             Some(Event::Ended) | None => self.has_ended = true,
+        }
+    }
+}
+
+/// Encodes frames on the thread of the links, and sends them to an actor of the peer.
+async fn forward(mut frames: UnboundedReceiver<Frame<Body>>, target: ActorCell) {
+    while let Some(frame) = frames.recv().await {
+        let (variant, args) = (String::new(), frame.encode());
+        let cast = SerializedMessage::Cast { variant, args, metadata: None };
+        if target.send_serialized(cast).is_err() {
+            return;
         }
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod group_table;
 pub(crate) mod keyed_semaphore;
 pub(crate) mod known_readers;
 pub(crate) mod member_lease;
+pub(crate) mod pool_sizes;
 pub(crate) mod running_file;
 pub(crate) mod schema_table;
 pub mod service_failure;
@@ -30,10 +31,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_core::Leader;
 use tidings_core::producer::OpenBatches;
-use tidings_link::Carrier;
+use tidings_link::{Body, Carrier};
 use tidings_log::{Disk, Identity, Reader};
 use tidings_store::Store;
-use tidings_types::codec::encode;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::retention::Retention;
@@ -236,11 +236,11 @@ impl Shared {
     }
 
     /// Sends a message to another process, if there is a link.
-    pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
+    pub(crate) fn send(&self, to: NodeId, message: PeerMessage) {
         if to.is_instance() {
-            self.instances.send(to, encode(message).into());
+            self.instances.send(to, Body::encoding(message));
         } else if let Some(carrier) = &self.carrier {
-            carrier.send(to, encode(message).into());
+            carrier.send(to, Body::encoding(message));
         }
     }
 

@@ -301,7 +301,7 @@ impl Iterator for Events {
 
 /// A stored event; shares the memory of its section.
 ///
-/// Between nodes it has the same layout as in a section and is validated on receipt.
+/// An event from another process is validated on receipt, and shares the memory of its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Events with equal hashes are handled in order.
@@ -321,34 +321,45 @@ impl Event {
         let mut reader = ByteReader::new("event", reader.length_prefixed()?);
         let key_hash = reader.u64()?;
         let time_ms = reader.u64()?;
-        let id_end = u32::from(reader.u8()?);
-        let kind_end = id_end + u32::from(reader.u8()?);
-        let key_end = kind_end + u32::from(reader.u16()?);
-        let headers_end = key_end + u32::from(reader.u16()?);
+        let lengths = (reader.u8()?, reader.u8()?, reader.u16()?, reader.u16()?);
         reader.u16()?;
-        if reader.n_left() < headers_end as usize {
-            return Err(reader.malformed("too short"));
+        Self::from_parts(key_hash, time_ms, lengths, reader.rest())
+    }
+
+    #[inline]
+    fn from_parts(
+        key_hash: u64,
+        time_ms: u64,
+        (id, kind, key, headers): PartLengths,
+        body: Bytes,
+    ) -> Result<Self, Malformed> {
+        let malformed = |why| Malformed { what: "event", why };
+        let id_end = u32::from(id);
+        let kind_end = id_end + u32::from(kind);
+        let key_end = kind_end + u32::from(key);
+        let headers_end = key_end + u32::from(headers);
+        if body.len() < headers_end as usize {
+            return Err(malformed("too short"));
         }
-        let malformed = reader.malformed("id or type is not UTF-8");
-        let body = reader.rest();
         let words = body.get(..kind_end as usize).unwrap_or_default();
         // Ids and types are visible ASCII, so splitting them anywhere gives valid UTF-8.
         if !words.is_ascii() {
-            return Err(malformed);
+            return Err(malformed("id or type is not UTF-8"));
         }
         Ok(Self { key_hash, time_ms, id_end, kind_end, key_end, headers_end, body })
     }
 
     fn part(&self, start: u32, end: u32) -> &[u8] {
-        self.body.get(start as usize..end as usize).expect("validated by Event::read")
+        self.body.get(start as usize..end as usize).expect("validated by Event::from_parts")
     }
 
     pub fn id(&self) -> &str {
-        str::from_utf8(self.part(0, self.id_end)).expect("validated by Event::read")
+        str::from_utf8(self.part(0, self.id_end)).expect("validated by Event::from_parts")
     }
 
     pub fn kind(&self) -> &str {
-        str::from_utf8(self.part(self.id_end, self.kind_end)).expect("validated by Event::read")
+        str::from_utf8(self.part(self.id_end, self.kind_end))
+            .expect("validated by Event::from_parts")
     }
 
     /// Whether the event has this type. This is faster than a comparison with [`kind`](Self::kind).
@@ -367,7 +378,7 @@ impl Event {
     }
 
     pub fn payload(&self) -> &[u8] {
-        self.body.get(self.headers_end as usize..).expect("validated by Event::read")
+        self.body.get(self.headers_end as usize..).expect("validated by Event::from_parts")
     }
 
     /// The payload, sharing the section's memory.
@@ -413,23 +424,29 @@ impl Event {
     }
 }
 
-// Serializes the event as one string of bytes. The derived implementations would handle each byte
-// by itself.
 impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut builder =
-            RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + self.encoded_bytes());
-        builder.push(&self.as_new());
-        serializer.serialize_bytes(builder.bytes.get(RECORDS_HEADER_BYTES..).unwrap_or_default())
+        // Each length was read from a field of this width.
+        let lengths: PartLengths = (
+            self.id_end as u8,
+            (self.kind_end - self.id_end) as u8,
+            (self.key_end - self.kind_end) as u16,
+            (self.headers_end - self.key_end) as u16,
+        );
+        (self.key_hash, self.time_ms, lengths, &self.body).serialize(serializer)
     }
 }
 
+/// The lengths of the id, the type, the key and the headers of an event.
+type PartLengths = (u8, u8, u16, u16);
+
 impl<'de> Deserialize<'de> for Event {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut reader = ByteReader::new("event", Bytes::deserialize(deserializer)?);
-        let event = Self::read(&mut reader).map_err(D::Error::custom)?;
-        reader.end().map_err(D::Error::custom)?;
-        Ok(event)
+        #[derive(Deserialize)]
+        struct Body(#[serde(deserialize_with = "crate::codec::shared_bytes")] Bytes);
+
+        let (key_hash, time_ms, lengths, Body(body)) = Deserialize::deserialize(deserializer)?;
+        Self::from_parts(key_hash, time_ms, lengths, body).map_err(D::Error::custom)
     }
 }
 

@@ -13,13 +13,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{FRAME_BYTES_MAX, LINK_PING_INTERVAL, LINK_UNCONFIRMED_BYTES_MAX};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
+use crate::body::Body;
 use crate::instances::secret::Key;
 
 const HEADER_BYTES: usize = 5;
@@ -31,8 +32,6 @@ const GOODBYE: u8 = 2;
 
 /// The largest message of a peer that has not proved its credential yet.
 const HANDSHAKE_BYTES_MAX: usize = 4_096;
-/// The size of a TLS record.
-const READ_BYTES: usize = 16 * 1_024;
 /// Small messages are written together, up to this size.
 const WRITE_BYTES: usize = 64 * 1_024;
 /// The memory that a queued message takes beside its body.
@@ -62,14 +61,14 @@ pub struct End {
 /// Queues messages for a connection. No method blocks.
 #[derive(Clone, Debug)]
 pub struct Sender {
-    frames: mpsc::UnboundedSender<(u8, Bytes)>,
+    frames: mpsc::UnboundedSender<(u8, Body)>,
     queue: Arc<Queue>,
 }
 
 /// The messages that wait for [`Connection::run`].
 #[derive(Debug)]
 pub struct Outbound {
-    frames: mpsc::UnboundedReceiver<(u8, Bytes)>,
+    frames: mpsc::UnboundedReceiver<(u8, Body)>,
     sender: Sender,
 }
 
@@ -90,8 +89,8 @@ pub fn channel() -> (Sender, Outbound) {
 impl Sender {
     /// Queues a message of at most [`FRAME_BYTES_MAX`] bytes. If more than [`LINK_UNCONFIRMED_BYTES_MAX`] are
     /// queued, the connection ends instead. After its end, messages are dropped.
-    pub fn send(&self, body: Bytes) {
-        let n_bytes = body.len() + QUEUED_OVERHEAD_BYTES;
+    pub fn send(&self, body: Body) {
+        let n_bytes = body.n_bytes() + QUEUED_OVERHEAD_BYTES;
         let n_queued = self.queue.n_bytes.fetch_add(n_bytes, Ordering::Relaxed) + n_bytes;
         if LINK_UNCONFIRMED_BYTES_MAX < n_queued as u64 {
             self.close(&format!("the receiver has not read {} MiB", n_queued >> 20));
@@ -130,7 +129,7 @@ impl Connection {
     /// Sends messages of the handshake.
     pub(super) async fn write(&mut self, bodies: &[&[u8]]) -> io::Result<()> {
         let mut buffer = Vec::new();
-        bodies.iter().for_each(|body| put_frame(&mut buffer, MESSAGE, body));
+        bodies.iter().for_each(|body| put_frame(&mut buffer, MESSAGE, body.to_vec().into()));
         self.stream.write_all(&buffer).await?;
         self.stream.flush().await
     }
@@ -194,26 +193,29 @@ impl End {
     }
 }
 
-fn put_frame(buffer: &mut Vec<u8>, kind: u8, body: &[u8]) {
-    buffer.put_u32_le(u32::try_from(body.len()).expect("messages are limited"));
+fn put_frame(buffer: &mut Vec<u8>, kind: u8, body: Body) {
+    buffer.put_u32_le(u32::try_from(body.n_bytes()).expect("messages are limited"));
     buffer.put_u8(kind);
-    buffer.put_slice(body);
+    body.append_to(buffer);
 }
 
 async fn write_frames(
     mut writer: impl AsyncWrite + Unpin,
-    mut frames: mpsc::UnboundedReceiver<(u8, Bytes)>,
+    mut frames: mpsc::UnboundedReceiver<(u8, Body)>,
     queue: &Queue,
 ) -> io::Result<()> {
     let mut is_over = false;
     while !is_over {
         let first = timeout(LINK_PING_INTERVAL, frames.recv()).await.ok().flatten();
-        let (mut next, mut buffer) = (first.or(Some((KEEP_ALIVE, Bytes::new()))), Vec::new());
+        let mut next = first.or_else(|| Some((KEEP_ALIVE, Bytes::new().into())));
+        // The buffer is not kept, because most connections are idle.
+        let mut buffer =
+            Vec::with_capacity(queue.n_bytes.load(Ordering::Relaxed).min(2 * WRITE_BYTES));
         while let Some((kind, body)) = next {
-            put_frame(&mut buffer, kind, &body);
             if kind == MESSAGE {
-                queue.n_bytes.fetch_sub(body.len() + QUEUED_OVERHEAD_BYTES, Ordering::Relaxed);
+                queue.n_bytes.fetch_sub(body.n_bytes() + QUEUED_OVERHEAD_BYTES, Ordering::Relaxed);
             }
+            put_frame(&mut buffer, kind, body);
             is_over = kind == GOODBYE;
             next =
                 if is_over || WRITE_BYTES <= buffer.len() { None } else { frames.try_recv().ok() };
@@ -229,45 +231,61 @@ async fn read_frames<F: Future<Output = ()>>(
     silent_max: Duration,
     mut receive: impl FnMut(Bytes) -> F,
 ) -> End {
-    let mut buffer = BytesMut::new();
+    loop {
+        match read_frame(&mut reader, silent_max).await {
+            Ok((KEEP_ALIVE, _)) => {}
+            Ok((MESSAGE, body)) => receive(body).await,
+            Ok((GOODBYE, body)) => {
+                let reason = String::from_utf8_lossy(&body).replace(char::is_control, " ");
+                return End::on_purpose(cut_message(&reason).to_owned());
+            }
+            Ok((kind, _)) => {
+                return End::on_purpose(format!("a frame has the unknown kind {kind}"));
+            }
+            Err(end) => return end,
+        }
+    }
+}
+
+/// Returns the kind and the body. Each body has an allocation of its own, because its events share that memory.
+async fn read_frame(
+    reader: &mut (impl AsyncRead + Unpin),
+    silent_max: Duration,
+) -> Result<(u8, Bytes), End> {
+    let mut header = [0; HEADER_BYTES];
+    fill(header.as_mut_slice(), reader, silent_max).await?;
+    let [length @ .., kind] = header;
+    let n_bytes = u32::from_le_bytes(length) as usize;
+    if FRAME_BYTES_MAX < n_bytes {
+        let reason = format!("a message of {n_bytes} bytes exceeds {FRAME_BYTES_MAX} bytes");
+        return Err(End::on_purpose(reason));
+    }
+    let mut body = Vec::with_capacity(n_bytes);
+    fill((&mut body).limit(n_bytes), reader, silent_max).await?;
+    Ok((kind, body.into()))
+}
+
+async fn fill(
+    mut buffer: impl BufMut,
+    reader: &mut (impl AsyncRead + Unpin),
+    silent_max: Duration,
+) -> Result<(), End> {
     // Silence is summed from short waits, so that a process that was suspended does not take that time
     // for the silence of the other side.
     let mut silence = Duration::ZERO;
-    while silence < silent_max {
-        let mut n_missing = 0;
-        while let Some(&[a, b, c, d, kind]) = buffer.first_chunk() {
-            let n_bytes = u32::from_le_bytes([a, b, c, d]) as usize;
-            if FRAME_BYTES_MAX < n_bytes {
-                return End::on_purpose(format!(
-                    "a message of {n_bytes} bytes exceeds {FRAME_BYTES_MAX} bytes"
-                ));
-            }
-            n_missing = (HEADER_BYTES + n_bytes).saturating_sub(buffer.len());
-            if 0 < n_missing {
-                break;
-            }
-            buffer.advance(HEADER_BYTES);
-            let body = buffer.split_to(n_bytes).freeze();
-            match kind {
-                KEEP_ALIVE => {}
-                MESSAGE => receive(body).await,
-                GOODBYE => {
-                    let reason = String::from_utf8_lossy(&body).replace(char::is_control, " ");
-                    return End::on_purpose(cut_message(&reason).to_owned());
-                }
-                _ => return End::on_purpose(format!("a frame has the unknown kind {kind}")),
-            }
-        }
-        buffer.reserve(n_missing.max(READ_BYTES));
+    while buffer.has_remaining_mut() {
         match timeout(LINK_PING_INTERVAL, reader.read_buf(&mut buffer)).await {
             Ok(Ok(1..)) => silence = Duration::ZERO,
             Ok(Ok(0) | Err(_)) => {
-                return End { reason: "the connection was lost".to_owned(), is_broken: true };
+                return Err(End { reason: "the connection was lost".to_owned(), is_broken: true });
             }
             Err(_) => silence += LINK_PING_INTERVAL,
         }
+        if silent_max <= silence {
+            return Err(End::on_purpose(format!("no data has arrived for {silent_max:?}")));
+        }
     }
-    End::on_purpose(format!("no data has arrived for {silent_max:?}"))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -302,7 +320,7 @@ mod tests {
         let ((sender, _), (_, other)) = (run(a), run(b));
         tokio::time::sleep(100 * SILENT_MAX).await;
         let messages = [Bytes::new(), vec![7; FRAME_BYTES_MAX].into(), "last".into()];
-        messages.iter().for_each(|body| sender.send(body.clone()));
+        messages.iter().for_each(|body| sender.send(body.clone().into()));
         sender.close("done");
         sender.send("too late".into());
         assert!(other.await.unwrap() == (End::on_purpose("done".to_owned()), messages.to_vec()));

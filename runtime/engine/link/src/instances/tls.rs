@@ -20,6 +20,7 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use crate::connection::prepare;
 use crate::instances::connection::Connection;
 use crate::instances::secret::Key;
 use crate::tls::provider;
@@ -53,8 +54,7 @@ impl Acceptor {
     /// # Errors
     /// If the client does not complete a handshake of TLS 1.3. The caller must set a timeout.
     pub async fn accept(&self, stream: TcpStream, address: SocketAddr) -> io::Result<Connection> {
-        stream.set_nodelay(true)?;
-        let stream = self.0.accept(stream).await?;
+        let stream = self.0.accept(prepare(stream)?).await?;
         let binding = binding(stream.get_ref().1)?;
         Ok(Connection::new(stream, binding, address.to_string()))
     }
@@ -81,8 +81,7 @@ pub async fn dial(address: SocketAddr) -> io::Result<Connection> {
         config.resumption = Resumption::disabled();
         Arc::new(config)
     });
-    let stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
+    let stream = prepare(TcpStream::connect(address).await?)?;
     let connecting = TlsConnector::from(Arc::clone(&CONFIG)).connect(address.ip().into(), stream);
     let stream = connecting.await.map_err(|error| {
         io::Error::other(format!("TLS failed ({error}); is this the port of `instances.listen`?"))

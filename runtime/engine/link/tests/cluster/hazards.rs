@@ -85,7 +85,7 @@ async fn a_node_with_another_reachable_actor_does_not_start() {
     for _ in 0..2 {
         Actor::spawn(None, Counter, ()).await.unwrap();
     }
-    let started = links.start(|_| ()).await;
+    let started = links.start(tokio::runtime::Handle::current(), |_| ()).await;
     assert!(matches!(started, Err(LinkError::RemotableActors(2))), "{started:?}");
 }
 

@@ -13,6 +13,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tidings_link::remote::{self, BoxedDowncastErr, SerializedMessage};
 use tidings_link::{Carrier, LinkEvent, LinkOptions, Links, certs};
 use tidings_types::id::{Incarnation, NodeId};
+use tokio::runtime::Builder;
 
 /// Travels as one argument: `node=1 incarnation=1 nodes=… certs=…`.
 #[derive(Clone, Debug)]
@@ -72,9 +73,13 @@ impl Settings {
 #[tokio::main(worker_threads = 2)]
 pub(crate) async fn run(settings: Settings) {
     let links = Links::bind(settings.options()).await.unwrap();
-    let (actor, _) = Actor::spawn(None, TestActor, Arc::clone(&links)).await.unwrap();
+    // As in a real node, the actor has a thread of its own.
+    let actor_runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let spawned = actor_runtime.spawn(Actor::spawn(None, TestActor, Arc::clone(&links)));
+    let (actor, _) = spawned.await.unwrap().unwrap();
     let reports = actor.clone();
-    links.start(move |event| reports.cast(ToActor::Event(event)).unwrap()).await.unwrap();
+    let report = move |event| reports.cast(ToActor::Event(event)).unwrap();
+    links.start(actor_runtime.handle().clone(), report).await.unwrap();
     println!("> started");
     let commands = tokio::task::spawn_blocking(move || {
         for line in std::io::stdin().lock().lines() {
@@ -83,6 +88,7 @@ pub(crate) async fn run(settings: Settings) {
     });
     commands.await.unwrap();
     links.stop().await;
+    actor_runtime.shutdown_background();
 }
 
 enum ToActor {
@@ -182,6 +188,9 @@ impl State {
                 println!("> sent {n_messages}");
             }
             "oversize" => self.links.send(peer(), vec![0; (2 << 20) + 1].into()),
+            "block" => loop {
+                std::thread::park();
+            },
             "close" => self.links.close(peer(), "asked to"),
             // How many messages a peer must have sent until now.
             "received" => {

@@ -343,7 +343,7 @@ impl PubSubActor {
                     self.shared.handle_note(note);
                 }
                 Output::Send { to, message } => {
-                    self.shared.send(to, &PeerMessage::Process(message));
+                    self.shared.send(to, PeerMessage::Process(message));
                 }
                 Output::CloseLink { peer, reason } => self.close_link(peer, &reason.to_string()),
             }
@@ -439,7 +439,7 @@ impl PubSubActor {
         }
         self.shared.is_draining.store(true, Ordering::Relaxed);
         for &peer in state.peers.linked.keys() {
-            self.shared.send(peer, &PeerMessage::Halted { reason: damage.to_string() });
+            self.shared.send(peer, PeerMessage::Halted { reason: damage.to_string() });
         }
         self.shared.core.spawn(async {
             tokio::time::sleep(HALT_NOTICE_DELAY).await;

@@ -77,8 +77,8 @@ impl InstanceOptions {
 pub fn start(options: InstanceOptions) -> BoxFuture<'static, Result<RunningNode, StartError>> {
     Box::pin(async move {
         let threads =
-            NodeThreads::start().map_err(|error| system("starting the threads", &error))?;
-        let (core, pubsub_thread) = (threads.core().clone(), threads.pubsub.clone());
+            NodeThreads::of_instance().map_err(|error| system("starting the threads", &error))?;
+        let (core, pubsub_thread) = (threads.core().clone(), threads.pubsub().clone());
         let place = Place {
             clock: Arc::new(SystemClock),
             core,

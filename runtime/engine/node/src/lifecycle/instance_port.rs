@@ -15,7 +15,7 @@ use tidings_link::instances::{
 };
 use tidings_link::log_limit::LogLimit;
 use tidings_replica::Replica;
-use tidings_types::codec::decode;
+use tidings_types::codec::decode_shared;
 use tidings_types::credential::Verifier;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;
@@ -180,7 +180,7 @@ async fn run_link(
             let [of_link, of_credential] = rooms.map(|room| room.acquire_many_owned(n_bytes));
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
-            match decode(&body) {
+            match decode_shared(&body) {
                 Ok(message) => report(InstanceEvent::Message(message, Some(permits))),
                 Err(error) => {
                     link.sender.close(&format!("invalid message from the instance: {error}"))

@@ -262,7 +262,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
     let (started, drain_timeout) = (clock.now(), options.drain_timeout);
     descriptors::fill_reserves();
-    let threads = NodeThreads::start();
+    let threads = NodeThreads::of_node(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
     let opening = (options.clone(), Arc::clone(&clock));
     let opened = threads.core().spawn_blocking(move || open(&opening.0, &*opening.1));
@@ -271,7 +271,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         opened;
     check_topic_store(&options, replica.state())?;
     let links = match link_options(&options, identity) {
-        Some(options) => Some(on_pubsub(&threads, Links::bind(options)).await??),
+        Some(options) => Some(on_links(&threads, Links::bind(options)).await??),
         None => None,
     };
     let port = options.instances.map(|address| listen(address, &threads)).transpose()?;
@@ -288,7 +288,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         seed,
         started,
         core: threads.core().clone(),
-        pubsub_thread: threads.pubsub.clone(),
+        pubsub_thread: threads.pubsub().clone(),
         services_runtime: Handle::current(),
         reads_inline: false,
         running,
@@ -317,7 +317,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         handle.shared.test_clock.get_or_init(|| clock);
     }
     threads.monitor(Arc::clone(&handle.shared.shortages));
-    threads.pubsub.spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
+    threads.pubsub().spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
     threads.core().spawn(scrub(handle.clone(), options.scrub_interval));
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
     let port = port.map(|(address, listener)| {
@@ -361,15 +361,16 @@ async fn connect(
     let (links, pubsub) = (Arc::clone(links), actors.pubsub.clone());
     // This fails only if the node is stopping.
     let report = move |event| drop(pubsub.cast(ToPubSub::Link(event)));
-    Ok(on_pubsub(threads, async move { links.start(report).await }).await??)
+    let pubsub_thread = threads.pubsub().clone();
+    Ok(on_links(threads, async move { links.start(pubsub_thread, report).await }).await??)
 }
 
-/// Runs a future on the PubSub actor's thread, and with it the tasks and sockets that it creates.
-async fn on_pubsub<T: Send + 'static>(
+/// Runs a future on the thread of the links, and with it the tasks and sockets that it creates.
+async fn on_links<T: Send + 'static>(
     threads: &NodeThreads,
     future: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, StartError> {
-    threads.pubsub.spawn(future).await.map_err(|error| system("connecting", &error))
+    threads.links().spawn(future).await.map_err(|error| system("connecting", &error))
 }
 
 fn link_options(options: &NodeOptions, identity: Identity) -> Option<LinkOptions> {
@@ -458,7 +459,7 @@ impl RunningNode {
         self.actors.stop().await;
         if let Some(links) = links {
             // This fails only if the thread has stopped.
-            let _ = self.threads.pubsub.spawn(async move { links.stop().await }).await;
+            let _ = self.threads.links().spawn(async move { links.stop().await }).await;
         }
         let stopped = self.threads.core().spawn_blocking(move || writer.stop()).await;
         if let Err(error) = stopped {

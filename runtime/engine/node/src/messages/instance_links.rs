@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
+use tidings_link::Body;
 use tidings_link::instances::{End, Sender};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Verifier;
@@ -34,11 +34,11 @@ pub(crate) enum LinkSender {
 }
 
 impl LinkSender {
-    fn send(&self, body: Bytes) {
+    fn send(&self, body: Body) {
         match self {
             Self::Socket(sender) => sender.send(body),
             Self::Relay { relay, host, link } => {
-                relay.send_to_instance(*host, *link, RelayedEvent::Message(body));
+                relay.send_to_instance(*host, *link, RelayedEvent::Message(body.into_bytes()));
             }
         }
     }
@@ -180,7 +180,7 @@ impl InstanceLinks {
         entries.values().filter(|it| it.is_up).map(|it| Arc::clone(&it.link)).collect()
     }
 
-    pub(crate) fn send(&self, to: NodeId, body: Bytes) {
+    pub(crate) fn send(&self, to: NodeId, body: Body) {
         if let Some(entry) = self.lock().get(&to).filter(|it| it.is_up) {
             entry.link.sender.send(body);
         }

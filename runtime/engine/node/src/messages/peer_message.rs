@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_core::Message;
 use tidings_replica::CommitMark;
+use tidings_types::codec::shared_bytes;
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::LogIndex;
 
@@ -58,7 +59,7 @@ pub(crate) struct RelayedLink {
 pub(crate) enum RelayedEvent {
     Open,
     /// An encoded [`PeerMessage`].
-    Message(Bytes),
+    Message(#[serde(deserialize_with = "shared_bytes")] Bytes),
     Close,
 }
 

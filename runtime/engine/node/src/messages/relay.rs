@@ -13,8 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, mem};
 
 use bytes::Bytes;
-use tidings_link::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
-use tidings_types::codec::encode;
+use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::limits::{MEMBER_RECEIVED_BYTES, MEMBER_UNRECEIVED_BYTES_MAX};
 
@@ -52,7 +51,7 @@ struct Hosted {
 struct Window {
     unconfirmed_bytes: usize,
     /// The leader limits the events in flight, and so the deliveries and outcomes that can wait here.
-    waiting: VecDeque<(usize, Bytes)>,
+    waiting: VecDeque<(usize, Body)>,
     /// Bytes that have arrived since the last confirmation.
     received_bytes: usize,
 }
@@ -128,7 +127,7 @@ impl Relay {
             && MEMBER_RECEIVED_BYTES <= window.received_bytes
         {
             let n_bytes = mem::take(&mut window.received_bytes) as u64;
-            carrier.send(from, encode(&PeerMessage::RelayReceived { n_bytes }).into());
+            carrier.send(from, Body::encoding(PeerMessage::RelayReceived { n_bytes }));
         }
     }
 
@@ -169,7 +168,7 @@ impl Relay {
 
     fn send(&self, to: NodeId, (n_bytes, message): (usize, PeerMessage), windows: &mut Windows) {
         let window = windows.entry(to).or_default();
-        window.waiting.push_back((n_bytes, encode(&message).into()));
+        window.waiting.push_back((n_bytes, Body::encoding(message)));
         self.flush(to, window);
     }
 
@@ -202,7 +201,8 @@ pub(crate) struct RelayCarrier {
 }
 
 impl Carrier for RelayCarrier {
-    fn send(&self, to: NodeId, body: Bytes) {
+    fn send(&self, to: NodeId, body: Body) {
+        let body = body.into_bytes();
         let Links { hosted, windows, .. } = &mut *self.relay.lock();
         if let Some(hosted) = hosted.get(&self.process).filter(|it| it.peer == Some(to)) {
             self.relay.send_to_leader(hosted, RelayedEvent::Message(body), windows);

@@ -22,7 +22,7 @@ use tidings_link::instances::{
     read_greeting,
 };
 use tidings_link::log_limit::LogLimit;
-use tidings_link::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
+use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::{ClusterId, InstanceNonce, NodeId};
 use tidings_types::limits::{
     CALL_TIMEOUT, INSTANCE_START_TIMEOUT, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX,
@@ -463,7 +463,7 @@ pub(crate) async fn wait_for_value<T: Clone>(cell: &watch::Sender<Option<T>>) ->
 }
 
 impl Carrier for Uplink {
-    fn send(&self, to: NodeId, body: Bytes) {
+    fn send(&self, to: NodeId, body: Body) {
         if let Some((_, sender)) = self.lock().up.get(&to) {
             sender.send(body);
         }

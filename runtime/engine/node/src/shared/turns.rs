@@ -9,22 +9,25 @@ use tokio::sync::Semaphore;
 use tokio::task::{block_in_place, yield_now};
 
 use crate::shared::keyed_semaphore::KeyedSemaphore;
-
-/// The threads that do such work at a time.
-pub(crate) const TURNS_MAX: usize = 4;
-/// The turns of operators and bridges together.
-const OPERATOR_TURNS_MAX: usize = TURNS_MAX / 2;
+use crate::shared::pool_sizes::{PoolSizes, n_cores};
 
 /// The queue of one node for costly work.
 #[derive(Debug)]
 pub struct Turns {
     of_callers: KeyedSemaphore<Option<CredentialName>>,
     of_all: Semaphore,
+    /// The turns of operators and bridges together.
+    operator_turns_max: usize,
 }
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        Self { of_callers: KeyedSemaphore::new(), of_all: Semaphore::new(TURNS_MAX) }
+        let turns_max = PoolSizes::of_node(n_cores()).turns_max;
+        Self {
+            of_callers: KeyedSemaphore::new(),
+            of_all: Semaphore::new(turns_max),
+            operator_turns_max: turns_max / 2,
+        }
     }
 
     /// Runs `work` in a turn of this credential; `None` is an operator or a bridge. The work must be short, because
@@ -32,7 +35,7 @@ impl Turns {
     pub async fn run<T>(&self, credential: Option<&CredentialName>, work: impl FnOnce() -> T) -> T {
         // Otherwise a task that takes turn after turn would never see its deadline.
         yield_now().await;
-        let n_turns = if credential.is_some() { 1 } else { OPERATOR_TURNS_MAX };
+        let n_turns = if credential.is_some() { 1 } else { self.operator_turns_max };
         let of_caller = self.of_callers.of(credential.cloned(), n_turns);
         // The semaphores are never closed.
         let _permits = (of_caller.acquire().await, self.of_all.acquire().await);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tidings_link::{Carrier, CertificateStatus, LinkEvent, LinkInfo};
+use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
@@ -170,12 +170,12 @@ const ID_BYTES: usize = 4;
 const VERSION: u16 = u16::MAX;
 
 impl Carrier for TestCarrier {
-    fn send(&self, to: NodeId, body: Bytes) {
+    fn send(&self, to: NodeId, body: Body) {
         let mut state = self.network.lock();
         if !state.is_linked(self.own, to) {
             return;
         }
-        let frame = Bytes::from([&self.own.get().to_le_bytes()[..], &body].concat());
+        let frame = Bytes::from([&self.own.get().to_le_bytes()[..], &body.into_bytes()].concat());
         if state.delay.is_zero() && state.in_flight.is_empty() {
             return state.cast(to, ToPubSub::Frame(frame));
         }

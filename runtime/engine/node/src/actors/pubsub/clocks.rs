@@ -25,7 +25,7 @@ impl PubSubActor {
     /// This is the first message on a new link. So a node knows the clock of another node before it
     /// gets its vote or its events.
     pub(super) fn ask_for_time(&self, peer: NodeId) {
-        self.shared.send(peer, &PeerMessage::AskTime { asked: self.shared.clock.now() });
+        self.shared.send(peer, PeerMessage::AskTime { asked: self.shared.clock.now() });
     }
 
     pub(super) fn tell_time(&self, peer: NodeId, asked: Duration, state: &State) {
@@ -35,7 +35,7 @@ impl PubSubActor {
             agreed_ms: self.clock.agreed(system).wall_ms,
             evidence: state.clocks.evidence(),
         };
-        self.shared.send(peer, &PeerMessage::Time { asked, reading });
+        self.shared.send(peer, PeerMessage::Time { asked, reading });
     }
 
     pub(super) fn time_told(

@@ -8,7 +8,7 @@ use ractor::ActorRef;
 use tidings_core::{Input, Leader};
 use tidings_link::instances::End;
 use tidings_replica::Replica;
-use tidings_types::codec::decode;
+use tidings_types::codec::decode_shared;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::share::Share;
@@ -95,7 +95,7 @@ impl PubSubActor {
                 let link = InstanceLink { instance, incarnation, verifier: None, address, sender };
                 (Arc::new(link), InstanceEvent::Up)
             }
-            (RelayedEvent::Message(body), Some(link)) => match decode(&body) {
+            (RelayedEvent::Message(body), Some(link)) => match decode_shared(&body) {
                 Ok(message) => (link, InstanceEvent::Message(message, None)),
                 Err(error) => return self.close_link(instance, &error.to_string()),
             },
@@ -157,7 +157,7 @@ impl PubSubActor {
             (Some(Answer::Key(lookup)), Some(leader)) => {
                 self.answer_from_store((from, id), lookup, leader);
             }
-            _ => self.shared.send(from, &PeerMessage::Reply { id, reply: None }),
+            _ => self.shared.send(from, PeerMessage::Reply { id, reply: None }),
         }
     }
 
@@ -170,7 +170,7 @@ impl PubSubActor {
         let mut held =
             shared.shares.reservation(credential, Share::WaitingCalls, INSTANCE_WAITS_MAX);
         if held.grow(1).is_err() {
-            return shared.send(to, &PeerMessage::Reply { id, reply: None });
+            return shared.send(to, PeerMessage::Reply { id, reply: None });
         }
         let (port, ended) = oneshot::channel();
         state.add_waiter(wait, port.into());
@@ -192,12 +192,12 @@ impl PubSubActor {
         let credential = credential.expect("it has got an answer");
         let mut read = shared.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);
         if read.grow(1).is_err() {
-            return shared.send(to, &PeerMessage::Reply { id, reply: None });
+            return shared.send(to, PeerMessage::Reply { id, reply: None });
         }
         self.shared.core.spawn(async move {
             match lookup.read(&shared).await {
                 Ok((applied, _)) if applied < commit => {
-                    shared.send(to, &PeerMessage::Reply { id, reply: None });
+                    shared.send(to, PeerMessage::Reply { id, reply: None });
                 }
                 result => {
                     let answer = serde_json::json!(result.map(|(_, reading)| reading));

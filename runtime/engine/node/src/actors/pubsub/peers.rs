@@ -9,7 +9,7 @@ use tidings_core::{Input, Leader};
 use tidings_link::LinkEvent;
 use tidings_log::damage_marker::mark;
 use tidings_replica::CommitMark;
-use tidings_types::codec::decode;
+use tidings_types::codec::decode_shared;
 use tidings_types::id::NodeId;
 use tidings_types::layout::acks::cut_message;
 use tracing::{error, warn};
@@ -47,7 +47,7 @@ impl PubSubActor {
                 let message = format!("{peer} is reachable");
                 self.shared.note_incident(IncidentKind::NodeReachable, None, message);
                 if let Some(is_drained) = state.peers.is_drained {
-                    self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
+                    self.shared.send(peer, PeerMessage::ShuttingDown { is_drained });
                 }
                 self.step(myself, Input::LinkUp { peer, version }, state);
                 self.disconnect_removed_nodes(state);
@@ -66,7 +66,7 @@ impl PubSubActor {
                 self.step(myself, Input::LinkDown(peer), state);
                 self.disconnect_removed_nodes(state);
             }
-            LinkEvent::Message { from, body } => match decode(&body) {
+            LinkEvent::Message { from, body } => match decode_shared(&body) {
                 Ok(message) => self.peer_message(myself, from, message, state),
                 Err(error) => {
                     self.close_link(from, &format!("invalid message from the peer: {error}"))
@@ -86,7 +86,12 @@ impl PubSubActor {
             PeerMessage::Process(message) => {
                 self.step(myself, Input::Message { from, message }, state);
             }
-            PeerMessage::Request { id, request } => self.answer(from, id, request, state),
+            PeerMessage::Request { id, request } => {
+                if matches!(request, PeerRequest::CommitIndex(_)) {
+                    self.step(myself, Input::AnnounceCommit, state);
+                }
+                self.answer(from, id, request, state);
+            }
             PeerMessage::Reply { id, reply } => state.peers.requests.replied(from, id, reply),
             PeerMessage::ShuttingDown { is_drained } => state.peers.set_drained(from, is_drained),
             PeerMessage::Removed => self.removed(from),
@@ -121,7 +126,7 @@ impl PubSubActor {
         match (state.process.leader(), &request) {
             (Leader::Peer(leader), _) => {
                 let id = state.peers.requests.add(leader, port);
-                self.shared.send(leader, &PeerMessage::Request { id, request });
+                self.shared.send(leader, PeerMessage::Request { id, request });
             }
             (Leader::This, PeerRequest::CommitIndex(mark)) => {
                 send_reply(port, self.commit_index(*mark, state).ok_or(CommandError::NotProposed));
@@ -143,7 +148,7 @@ impl PubSubActor {
             return send_reply(port, Err(CommandError::NotProposed));
         }
         let id = state.peers.requests.add(peer, port);
-        self.shared.send(peer, &PeerMessage::Request { id, request });
+        self.shared.send(peer, PeerMessage::Request { id, request });
     }
 
     /// Disconnects the nodes that were removed from the cluster. A removed node that is still
@@ -157,7 +162,7 @@ impl PubSubActor {
         for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
             match state.peers.linked.get(&link.peer) {
                 Some(version) if REMOVED_SINCE <= *version => {
-                    self.shared.send(link.peer, &PeerMessage::Removed);
+                    self.shared.send(link.peer, PeerMessage::Removed);
                 }
                 Some(_) => {}
                 None => carrier.forget(link.peer),
@@ -182,7 +187,7 @@ impl PubSubActor {
         match request {
             PeerRequest::CommitIndex(mark) => {
                 let reply = self.commit_index(mark, state);
-                self.shared.send(from, &PeerMessage::Reply { id, reply });
+                self.shared.send(from, PeerMessage::Reply { id, reply });
             }
             PeerRequest::Http(request) => {
                 let is_leader = state.process.leader() == Leader::This;
@@ -195,7 +200,7 @@ impl PubSubActor {
                 self.pass_on(from, id, question, self.shared.admin.get())
             }
             PeerRequest::Instance(_) => {
-                self.shared.send(from, &PeerMessage::Reply { id, reply: None })
+                self.shared.send(from, PeerMessage::Reply { id, reply: None })
             }
             PeerRequest::ServedGroups => {
                 let groups = serde_json::to_vec(&self.shared.served_groups());
@@ -207,14 +212,14 @@ impl PubSubActor {
     /// Lets a handler answer on the core runtime. Without a handler, the request is declined.
     fn pass_on(&self, from: NodeId, id: u64, request: Bytes, handler: Option<&RequestHandler>) {
         let Some(handler) = handler else {
-            return self.shared.send(from, &PeerMessage::Reply { id, reply: None });
+            return self.shared.send(from, PeerMessage::Reply { id, reply: None });
         };
         let response = handler(request);
         let shared = Arc::clone(&self.shared);
         self.shared.core.spawn(async move {
             let response = response.await;
             if response.is_empty() {
-                return shared.send(from, &PeerMessage::Reply { id, reply: None });
+                return shared.send(from, PeerMessage::Reply { id, reply: None });
             }
             send_parts(&shared, from, id, response.into());
         });
@@ -232,7 +237,7 @@ impl PubSubActor {
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
         for &peer in state.peers.linked.keys() {
-            self.shared.send(peer, &PeerMessage::ShuttingDown { is_drained });
+            self.shared.send(peer, PeerMessage::ShuttingDown { is_drained });
         }
     }
 
@@ -253,6 +258,6 @@ pub(super) fn send_parts(shared: &Shared, to: NodeId, id: u64, reply: Bytes) {
         let start = (part_no - 1) * PART_BYTES;
         let part = reply.slice(start..reply.len().min(start + PART_BYTES));
         let reply = Some(PeerReply::Part { part, is_last: part_no == n_parts });
-        shared.send(to, &PeerMessage::Reply { id, reply });
+        shared.send(to, PeerMessage::Reply { id, reply });
     }
 }

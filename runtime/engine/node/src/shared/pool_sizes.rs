@@ -1,0 +1,51 @@
+//! How many threads a process starts on its machine.
+
+use std::num::NonZero;
+use std::sync::LazyLock;
+use std::thread::available_parallelism;
+
+/// The cores that this process may use. CPU affinity and the CPU limit of a container count.
+pub(crate) fn n_cores() -> usize {
+    static N_CORES: LazyLock<usize> =
+        LazyLock::new(|| available_parallelism().map_or(1, NonZero::get));
+    *N_CORES
+}
+
+/// The numbers of threads of one process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PoolSizes {
+    /// The workers of the core runtime. With at least two, one slow task does not delay the probes.
+    pub(crate) n_core_threads: usize,
+    /// The threads that wait for the disk. They are started when they are needed.
+    pub(crate) blocking_threads_max: usize,
+    /// The threads for [turns](crate::shared::turns). They are started when they are needed.
+    pub(crate) turns_max: usize,
+}
+
+impl PoolSizes {
+    /// A node leaves two cores to its PubSub thread and its links.
+    pub(crate) fn of_node(n_cores: usize) -> Self {
+        Self {
+            n_core_threads: n_cores.saturating_sub(2).clamp(2, 16),
+            blocking_threads_max: (2 * n_cores).clamp(16, 64),
+            turns_max: (n_cores / 2).clamp(4, 16),
+        }
+    }
+
+    /// An instance leaves the machine to its handlers, and to other instances.
+    pub(crate) fn of_instance() -> Self {
+        Self::of_node(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pools_grow_with_the_machine_within_bounds() {
+        let n_threads = [1, 4, 8, 256].map(|n_cores| PoolSizes::of_node(n_cores).n_core_threads);
+        assert_eq!(n_threads, [2, 2, 6, 16]);
+        assert_eq!(PoolSizes::of_node(32), PoolSizes::of_node(256));
+    }
+}
