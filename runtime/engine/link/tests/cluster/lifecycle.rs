@@ -33,6 +33,15 @@ fn a_killed_node_is_linked_again_after_its_restart() {
     kill_and_restart(&Cluster::new(2), Duration::MAX);
 }
 
+/// The thread of its links still runs, and must not make the node look alive.
+#[test]
+#[ignore = "takes seconds"]
+fn a_node_whose_actor_is_stuck_is_given_up() {
+    let mut nodes = Cluster::new(2).start_all();
+    nodes[0].command("block");
+    nodes[1].wait_for("down n1");
+}
+
 /// Both roles: n1 is dialled, n2 dials. The next start has a higher incarnation.
 fn kill_and_restart(cluster: &Cluster, noticed_within: Duration) {
     let mut nodes = cluster.start_all();

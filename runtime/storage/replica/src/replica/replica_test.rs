@@ -32,6 +32,8 @@ use crate::snapshot_wire;
 use crate::status::Role;
 use crate::wire::{self, Lineage};
 
+mod commit_notice_test;
+
 mod faults_test;
 
 mod history_test;
