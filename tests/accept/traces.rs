@@ -1,5 +1,7 @@
 //! Following an event through real processes: its chain in `tidings event`, and its spans at a collector.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
 use tidings_client::JSON;
 
@@ -147,6 +149,50 @@ fn tracing_refuses_no_event_and_obeys_the_caller() {
     node.stop();
     let names: Vec<_> = collector.spans().iter().map(|span| span["name"].clone()).collect();
     assert_eq!(names, ["publish t", "publish t"]);
+}
+
+/// An unsampled event gets no span, so only its header keeps handlers and emitted events from deciding again.
+#[test]
+#[ignore = "acceptance"]
+fn a_trace_is_sampled_completely_or_not_at_all() {
+    const N_USERS: usize = 30;
+    let collector = Collector::start("http");
+    let mut command = demo();
+    command.envs(collector.variables.clone());
+    command
+        .env("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
+        .env("OTEL_TRACES_SAMPLER_ARG", "0.5");
+    let mut node = Node::started(command);
+    for number in 0..N_USERS {
+        let user = json!({"email": format!("user{number}@example.org")});
+        node.post("/users", JSON, user.to_string()).unwrap().success().unwrap();
+    }
+    let traces_in = |topic| -> BTreeMap<String, bool> {
+        let events = eventually(secs(60), || {
+            let events = node.try_list(&format!("tail {topic} --from start --no-follow"))?;
+            if events.len() == N_USERS { Ok(events) } else { Err(format!("{events:?}")) }
+        });
+        let contexts = events.iter().map(|event| header(event, "traceparent"));
+        contexts.map(|context| (context[3..35].to_owned(), context.ends_with("-01"))).collect()
+    };
+    let mut traces = traces_in("users");
+    assert_eq!(traces_in("mail"), traces);
+    traces.retain(|_, is_sampled| *is_sampled);
+    assert!((1..N_USERS).contains(&traces.len()), "{traces:?}");
+
+    let has_span = |spans: &[Value], name: &str, trace: &str| {
+        spans.iter().any(|span| span["name"] == name && span["trace"] == trace)
+    };
+    for name in ["publish users", "process users", "send mail", "publish mail", "process mail"] {
+        wait_until(secs(60), || {
+            let spans = collector.spans();
+            traces.keys().all(|trace| has_span(&spans, name, trace))
+        });
+    }
+    node.stop();
+    for span in collector.spans() {
+        assert!(traces.contains_key(span["trace"].as_str().unwrap()), "{span}");
+    }
 }
 
 #[test]

@@ -140,6 +140,27 @@ async fn a_node_whose_group_was_deleted_says_so_and_can_create_it_again() {
     until_problems(node, &[]).await;
 }
 
+/// Otherwise the memory and the metrics of a node would grow with each group that has ever existed.
+#[tokio::test(start_paused = true)]
+async fn a_removed_group_leaves_no_metrics() {
+    let (mut cluster, calls) = (TestNode::builder().start_cluster(3).await, Calls::default());
+    let leader = cluster.leader().await;
+    let member = leader % 3 + 1;
+    cluster.deploy(member, calls.service::<Plain>()).await;
+    publish::<Job>(cluster.node(leader), keys("key", 1, 0, Ending::Done)).await;
+    calls.until_done("key", 1).await;
+    sleep(3.secs()).await;
+    cluster.isolate(member);
+    sleep(5.secs()).await;
+    let node = cluster.node(leader);
+    assert!(node.admin().metrics().contains(r#"tidings_attempts_total{group="jobs""#));
+
+    node.handle().run(Command::RemoveGroup { group: GroupId::new(1) }).await.unwrap();
+    sleep(10.secs()).await;
+    let metrics = node.admin().metrics();
+    assert!(!metrics.contains("{group="), "{metrics}");
+}
+
 mod slow {
     use super::*;
 
