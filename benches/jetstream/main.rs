@@ -40,6 +40,8 @@ const THROUGHPUT: Load = Load { n_keys: 10_000, n_events: 200_000, per_second: N
 const LATENCY: Load = Load { n_keys: 10_000, n_events: 5_000, per_second: Some(1_000) };
 const N_SERVICES: usize = 12;
 const N_INSTANCES: usize = 10;
+/// New servers prepare their files, which would show in the latency.
+const START_TIME: Duration = Duration::from_secs(4);
 const IDLE_FOR: Duration = Duration::from_secs(10);
 
 /// As in the `tidings` binary. The clients of both systems use it too.
@@ -123,6 +125,9 @@ fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
     let consumers = consumers.collect::<Result<Vec<_>>>()?;
     let idle_consumer_mib = consumers.first().map_or(Ok(0.0), |it| resident_mib(&it.child))?;
     let mut publisher = servers.publisher(load)?;
+    if load.per_second.is_some() {
+        sleep(START_TIME);
+    }
     let [began_us, mut ended_us] = publisher.ask("go")?.numbers()?;
     let mut p99_us = 0;
     for consumer in &consumers {
