@@ -137,6 +137,8 @@ fn publish_one(
     sequence: Sequence,
 ) -> PublishedBatch {
     producer.send(NOW, TOPIC, batch);
+    let job = producer.take_compressions().next();
+    job.into_iter().for_each(|job| producer.batch_compressed(NOW, job.run()));
     producer.next_proposal().expect("there is a leader");
     let result = Ok(OffsetRange { topic: TOPIC, first: Offset::ZERO, n_events: N });
     producer.batch_replied(
@@ -407,12 +409,14 @@ impl Delivered {
         self.now.mono_ms += 1;
         self.index = LogIndex::new(self.index.get() + 1);
         let offset_range = OffsetRange { topic: TOPIC, first: self.next, n_events: N };
+        let records = Records::parse(records.clone()).expect("just made");
         let accepted = Accepted {
             offset_range,
             index: self.index,
             at: 40,
             n_skipped_bytes: 0,
-            records: records.clone(),
+            stored: records.stored(),
+            records,
         };
         self.next = self.next.plus(N.into());
         self.dispatcher.apply_effects(self.now, &[Effect::Accepted(accepted)]);

@@ -200,6 +200,7 @@ impl Platform {
                         ),
                     )
                 }
+                Output::Compress(job) => (at, Input::Compressed(job.run())),
                 Output::Run(task) => {
                     let replica = self.leader.replica().expect("a node has a replica");
                     (at, Input::TaskDone(task.run(&self.disk, &replica.reader(), replica.store())))

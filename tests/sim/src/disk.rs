@@ -101,7 +101,7 @@ impl File for SimFile {
     fn write_at(&self, parts: &mut [IoSlice<'_>], at: u64) -> io::Result<()> {
         let mut events = Vec::new();
         if self.is_log {
-            parts.iter().for_each(|part| events.extend(payload::events_in(part)));
+            parts.iter().for_each(|part| events.extend(payload::events_in_entry(part)));
         }
         self.memory.write_at(parts, at)?;
         lock(&self.unsynced).append(&mut events);

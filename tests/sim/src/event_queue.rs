@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use bytes::Bytes;
+use tidings_core::compression::CompressedBatch;
 use tidings_core::{Message, Task, TaskResult};
 use tidings_types::id::NodeId;
 use tidings_types::layout::command::Command;
@@ -74,6 +75,8 @@ pub(crate) enum ProcessEvent {
     Read(Task),
     /// The result of a read of the store arrives. The store may have changed since.
     StoreRead(TaskResult),
+    /// Another thread has compressed a batch.
+    Compressed(CompressedBatch),
     /// A Raft message of another replica.
     Raft { from: NodeId, bytes: Bytes },
     /// A link to another process is up. If that process is an instance, it has an admission.

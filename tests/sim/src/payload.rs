@@ -9,7 +9,13 @@
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use memchr::memmem::Finder;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::{EntryData, Section, SectionKind};
+use tidings_types::layout::key_transactions::KeyTransactions;
+use tidings_types::layout::records::Records;
+use tidings_types::layout::transaction::Transaction;
 use tidings_types::timer::FiredTimer;
 
 use crate::workload::key_number;
@@ -65,6 +71,42 @@ pub(crate) fn events_in(bytes: &[u8]) -> impl Iterator<Item = u64> {
         let number = bytes.get(at + 8..at + 16)?;
         number.try_into().ok().map(u64::from_le_bytes)
     })
+}
+
+/// As [`events_in`], but if the bytes are the data of an entry, it also finds the compressed payloads.
+pub(crate) fn events_in_entry(bytes: &[u8]) -> Vec<u64> {
+    let Ok(entry) = EntryData::parse(Bytes::copy_from_slice(bytes)) else {
+        return events_in(bytes).collect();
+    };
+    let mut uncompressed = Vec::new();
+    for section in entry.sections {
+        match compressible_records(&section) {
+            Some(all) => {
+                all.into_iter().flat_map(Records::parse).for_each(|it| it.encode(&mut uncompressed))
+            }
+            None => uncompressed.extend_from_slice(&section.body),
+        }
+    }
+    events_in(&uncompressed).collect()
+}
+
+/// The records sections in a section of an entry; `None` if it is of a kind that has no compressed events.
+fn compressible_records(Section { kind, body, .. }: &Section) -> Option<Vec<Bytes>> {
+    match kind {
+        SectionKind::Records => Some(vec![body.clone()]),
+        SectionKind::Transaction => Some(Transaction::parse(body.clone()).ok()?.emitted),
+        SectionKind::KeyTransactions => {
+            let transactions = KeyTransactions::parse(body.clone()).ok()?.transactions;
+            Some(transactions.into_iter().flat_map(|it| it.emitted).collect())
+        }
+        SectionKind::Command => match Command::parse(body).ok()? {
+            Command::AddDeadLetterEmitting { dead_letter, emitted, .. } => {
+                Some(emitted.into_iter().chain([dead_letter.records]).map(Bytes::from).collect())
+            }
+            _ => None,
+        },
+        SectionKind::Acks => None,
+    }
 }
 
 #[cfg(test)]

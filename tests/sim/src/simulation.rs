@@ -290,6 +290,7 @@ impl Simulation {
             ProcessEvent::Written => self.written(at),
             ProcessEvent::CheckpointWritten => self.checkpoint_written(at),
             ProcessEvent::Read(task) => self.run_now(at, task),
+            ProcessEvent::Compressed(batch) => self.send_input(at, Input::Compressed(batch)),
             ProcessEvent::StoreRead(result) => self.send_input(at, Input::TaskDone(result)),
             ProcessEvent::Raft { from, bytes } => {
                 self.trace.note(u64::from(crc32c::crc32c(&bytes)));

@@ -152,6 +152,8 @@ counts! {
     archive_writes,
     /// Reads of retained events for a snapshot.
     event_fetches,
+    /// Compressed records sections that a replica has accepted.
+    compressed_sections,
     /// Flushes of a store.
     flushes,
     /// Reads of rows for a snapshot.

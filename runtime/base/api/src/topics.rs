@@ -14,9 +14,13 @@ pub struct TopicInfo {
     /// The retained events. Compacted and erased events stop counting soon after their bytes are removed.
     #[serde(default)]
     pub events: u64,
-    /// Size of the retained events in bytes.
+    /// The bytes that the retained events take on the disk of a node, in the log and in the archive. Retention
+    /// counts these bytes.
     #[serde(default)]
     pub bytes: u64,
+    /// Size of the retained events in bytes without compression, with their ids, types, keys and headers.
+    #[serde(default)]
+    pub uncompressed_bytes: u64,
     /// How long the topic keeps events.
     #[serde(default)]
     pub retention: RetentionInfo,

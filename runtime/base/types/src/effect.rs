@@ -15,7 +15,7 @@ use crate::erasure::Erasure;
 use crate::filter::EventFilters;
 use crate::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
 use crate::layout::acks::{AckRange, NextAttempt};
-use crate::layout::records::Event;
+use crate::layout::records::{Event, Records, StoredSection};
 use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 use crate::share::ShareExceeded;
@@ -164,8 +164,10 @@ pub struct Accepted {
     pub at: u32,
     /// Size of the events that precede them in that section; 0 unless the section has duplicates.
     pub n_skipped_bytes: u32,
-    /// A records section with exactly these events. Without duplicates, it shares the entry's memory.
-    pub records: Bytes,
+    /// That section as a whole.
+    pub stored: StoredSection,
+    /// Exactly these events. Without duplicates, they share the entry's memory.
+    pub records: Records,
 }
 
 /// Everything the dispatcher needs to start serving a group.

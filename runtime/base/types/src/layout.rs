@@ -12,6 +12,8 @@
 
 mod byte_reader;
 
+mod compression;
+
 pub mod frame;
 
 pub mod headers;

@@ -8,7 +8,7 @@ use std::time::Duration;
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-// Sizes nest: event < section < entry < frame.
+// Sizes nest: event < section < entry < frame. Events and rows count with their uncompressed sizes.
 
 /// Largest encoded event, including id, key and headers.
 pub const EVENT_BYTES_MAX: usize = MIB;
@@ -43,6 +43,15 @@ const _: () = assert!(
     ENTRY_BYTES_MAX + ENVELOPE_BYTES_MAX <= FRAME_BYTES_MAX,
     "an entry that was written must fit into a frame, or it can never be replicated"
 );
+
+// Compression.
+
+/// Smaller sections and states have too few repetitions, and stay uncompressed.
+pub const COMPRESSED_BYTES_MIN: usize = 512;
+/// A smaller batch stays uncompressed, so that it need not wait for another thread.
+pub const COMPRESSED_BATCH_BYTES_MIN: usize = 4 * KIB;
+/// One byte of the log stands for at most this many uncompressed bytes.
+pub const COMPRESSION_RATIO_MAX: usize = 16;
 
 // Publishing: a batch may only be resent while its result is still stored.
 
@@ -150,7 +159,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 512 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 520 * MIB;
 /// No segment is prepared if less disk space would remain free. Checkpoints, index files and other
 /// programs need some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;

@@ -56,3 +56,16 @@ impl Rng for SplitMix {
         z ^ (z >> 31)
     }
 }
+
+/// Random letters and digits, which are the same at each call. Unlike repeated padding, they take their full size in
+/// the log, so tests can fill a disk with them.
+pub fn noise(n_bytes: usize) -> String {
+    /// LZ4 finds no repetition at this distance.
+    const PERIOD_BYTES: usize = 1 << 16;
+    let mut rng = SplitMix::new(0);
+    let letters = (0..n_bytes.min(PERIOD_BYTES)).map(|_| rng.below(36) as u32);
+    let period: String = letters.filter_map(|digit| char::from_digit(digit, 36)).collect();
+    let mut text = period.repeat(n_bytes.div_ceil(PERIOD_BYTES));
+    text.truncate(n_bytes);
+    text
+}

@@ -2,6 +2,7 @@
 //!
 //! Nodes trust each other, but no node trusts an instance. The sender is known from its link, and its
 //! permissions from the replicated state, so a change of a credential applies to the next message.
+//! Its events and rows were [screened](crate::screening) before.
 //!
 //! | message | result if it is not allowed |
 //! |---|---|
@@ -9,29 +10,25 @@
 //! | emitted events | a failed attempt, so that nothing is lost until the permission is granted |
 //! | anything that no instance of ours sends, such as Raft messages | the link is closed |
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::cron::{DeclaredSchedules, ScheduleRequest, Timing};
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::filter::EventFilters;
-use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId};
-use tidings_types::key::key_hash;
+use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, TopicId};
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
-use tidings_types::layout::headers;
-use tidings_types::layout::records::{Event, Records};
-use tidings_types::layout::reply;
-use tidings_types::limits::{
-    CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, RETRY_DELAY_MAX, SECTION_BYTES_MAX,
-};
+use tidings_types::layout::records::Records;
+use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, RETRY_DELAY_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::schema::SchemaOwner;
 
 use crate::declaration::Declaration;
 use crate::message::{CommandFailure, Message};
+use crate::screening::{Claims, Findings};
 use crate::session::{BadMessage, ResumeEvent, ToLeader};
 use crate::worker_batches::DeliveryResult;
 
@@ -46,6 +43,9 @@ pub(crate) enum Verdict {
     /// The leader only sends this refusal.
     Refuse(Message),
 }
+
+/// The topics of events that may be stored, or the reason why they may not.
+type EventsResult = Result<BTreeSet<TopicId>, Refused>;
 
 /// An open instance with a valid credential, at one moment of the replicated state.
 pub(crate) struct Principal<'a> {
@@ -70,7 +70,13 @@ impl<'a> Principal<'a> {
 
     /// # Errors
     /// If no instance of ours sends such a message. The link must be closed.
-    pub(crate) fn authorize(&self, mut message: Message) -> Result<Verdict, BadMessage> {
+    pub(crate) fn authorize(
+        &self,
+        mut message: Message,
+        findings: Findings,
+    ) -> Result<Verdict, BadMessage> {
+        let mut findings = findings.into_iter();
+        let mut check_events = || self.check_claims(findings.next().flatten());
         let refusal = match &mut message {
             Message::Propose { producer, section, .. } => {
                 let records = Records::parse(section.clone()).ok();
@@ -86,13 +92,15 @@ impl<'a> Principal<'a> {
                     result: Err(refused),
                     duplicates: Vec::new(),
                 };
-                self.check_section(section).err().map(refusal).map(Message::BatchReply)
+                check_events().err().map(refusal).map(Message::BatchReply)
             }
-            Message::Command { id, command } => self.check_command(command).err().map(|refused| {
-                Message::CommandReply { id: *id, result: Err(CommandFailure::Refused(refused)) }
-            }),
+            Message::Command { id, command } => {
+                self.check_command(command, check_events).err().map(|refused| {
+                    Message::CommandReply { id: *id, result: Err(CommandFailure::Refused(refused)) }
+                })
+            }
             Message::ToLeader { session, message } if session.incarnation == self.process.1 => {
-                self.check_member_message(message)?;
+                self.check_member_message(message, check_events)?;
                 None
             }
             _ => return Err(BadMessage::NotForInstances),
@@ -146,7 +154,11 @@ impl<'a> Principal<'a> {
         })
     }
 
-    fn check_command(&self, command: &mut Command) -> Result<(), Refused> {
+    fn check_command(
+        &self,
+        command: &mut Command,
+        check_events: impl FnOnce() -> EventsResult,
+    ) -> Result<(), Refused> {
         let check_own = |process| match process == self.process {
             true => Ok(()),
             false => Err(Refused::from(Forbidden::Command)),
@@ -156,7 +168,7 @@ impl<'a> Principal<'a> {
         }
         match &*command {
             Command::CreateTopic { name } => self.check_publish(name),
-            Command::Schedule { records } => self.check_section(&Bytes::copy_from_slice(records)),
+            Command::Schedule { .. } => check_events().map(drop),
             Command::CreateGroup { name, topics, start, types } => {
                 self.check_group(name, topics.iter())?;
                 self.check_patterns(name, types.filters())?;
@@ -226,40 +238,34 @@ impl<'a> Principal<'a> {
         Err(Forbidden::Publish { credential: self.credential.clone(), topic: topic.clone() }.into())
     }
 
-    /// The log checks only the header of a section, and one malformed event would stop every reader of its
-    /// topic.
-    fn check_section(&self, section: &Bytes) -> Result<(), Refused> {
-        let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-        // The log refuses a topic that was removed. It must not get a topic that is being created.
-        match self.state.topic_name(records.topic) {
-            Some(name) => self.check_publish(name)?,
-            None if self.state.was_topic_removed(records.topic) => {}
-            None => return Err(Refused::Malformed),
+    fn check_claims(&self, claims: Option<Claims>) -> EventsResult {
+        let Claims { topics, emitters, caller } = claims.ok_or(Refused::Malformed)?;
+        for &topic in &topics {
+            // The log refuses a topic that was removed. It must not get a topic that is being created.
+            match self.state.topic_name(topic) {
+                Some(name) => self.check_publish(name)?,
+                None if self.state.was_topic_removed(topic) => {}
+                None => return Err(Refused::Malformed),
+            }
         }
-        if SECTION_BYTES_MAX < section.len() || records.check().is_err() {
+        // In the name of another caller, it could fill the share of that caller, or plant an answer.
+        if caller.is_some_and(|caller| caller != self.credential.as_str()) {
             return Err(Refused::Malformed);
         }
-        records.events().flatten().try_for_each(|event| self.check_event(&event))
-    }
-
-    fn check_event(&self, event: &Event) -> Result<(), Refused> {
-        let is_valid = event.as_new().check().is_ok()
-            // With another hash, the event would overtake the earlier events of its key.
-            && event.key_hash == key_hash(event.key(), event.id())
-            && event.origin().is_none()
-            && event.publisher().is_none()
-            // In the name of another caller, it could fill the share of that caller, or plant an answer.
-            && event.reply_address().is_none_or(|it| it.caller == Some(self.credential.as_str()));
-        let headers = headers::parse(event.headers()).ok().filter(|_| is_valid);
-        match headers::emitter(&headers.ok_or(Refused::Malformed)?) {
-            Some(group) if self.state.is_foreign_group(&group, self.permissions) => {
+        match emitters.into_iter().find(|it| self.state.is_foreign_group(it, self.permissions)) {
+            Some(group) => {
                 Err(Forbidden::Emitter { credential: self.credential.clone(), group }.into())
             }
-            _ => Ok(()),
+            None => Ok(topics),
         }
     }
 
-    fn check_member_message(&self, message: &mut ToLeader) -> Result<(), BadMessage> {
+    /// Each call of `check_events` checks the events of the next result that has any.
+    fn check_member_message(
+        &self,
+        message: &mut ToLeader,
+        mut check_events: impl FnMut() -> EventsResult,
+    ) -> Result<(), BadMessage> {
         match message {
             ToLeader::Resume(resume) => {
                 for service in &resume.services {
@@ -269,7 +275,9 @@ impl<'a> Principal<'a> {
                 for batch in &mut resume.batches {
                     self.check_involved(batch.group)?;
                     for ResumeEvent { result, attempt, .. } in &mut batch.events {
-                        result.iter_mut().for_each(|result| self.censor(result, *attempt));
+                        result
+                            .iter_mut()
+                            .for_each(|result| self.censor(result, *attempt, &mut check_events));
                     }
                 }
                 Ok(())
@@ -284,7 +292,7 @@ impl<'a> Principal<'a> {
                 report.duration = report.duration.min(DURATION_MAX);
                 for outcome in &mut report.outcomes {
                     outcome.duration = outcome.duration.min(DURATION_MAX);
-                    self.censor(&mut outcome.result, outcome.attempt);
+                    self.censor(&mut outcome.result, outcome.attempt, &mut check_events);
                 }
                 self.check_involved(*group)
             }
@@ -302,17 +310,22 @@ impl<'a> Principal<'a> {
     }
 
     /// Replaces a result that emits events which may not be stored, and cuts its text.
-    fn censor(&self, result: &mut DeliveryResult, attempt: u32) {
+    fn censor(
+        &self,
+        result: &mut DeliveryResult,
+        attempt: u32,
+        mut check_events: impl FnMut() -> EventsResult,
+    ) {
         match result {
-            DeliveryResult::DoneEmitting(emitted) => {
-                if let Err(refused) = self.check_emitted(emitted) {
+            DeliveryResult::DoneEmitting(_) => {
+                if let Err(refused) = self.check_emitted(check_events()) {
                     let message = format!("the emitted events were refused: {refused}");
                     let after = RETRY_DELAY_MAX.min(Duration::from_secs(attempt.into()));
                     *result = DeliveryResult::Retry { after, class: FailureClass::Error, message };
                 }
             }
             // As after a reaction that has failed, the dead letter is stored without its events.
-            DeliveryResult::Reacted(emitted) if self.check_emitted(emitted).is_err() => {
+            DeliveryResult::Reacted(emitted) if self.check_emitted(check_events()).is_err() => {
                 emitted.clear()
             }
             DeliveryResult::Skipped { reason: text }
@@ -323,23 +336,10 @@ impl<'a> Principal<'a> {
         }
     }
 
-    fn check_emitted(&self, sections: &[Bytes]) -> Result<(), Refused> {
-        // Each section has a length before it.
-        let n_bytes: usize = sections.iter().map(|section| size_of::<u64>() + section.len()).sum();
-        if SECTION_BYTES_MAX < n_bytes {
-            return Err(Refused::Malformed);
-        }
-        sections.iter().try_for_each(|section| {
-            let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
-            // A reply needs no permission. The log takes it only from the group that was asked.
-            if records.is_reply() {
-                return reply::parse(&records).map(drop).ok_or(Refused::Malformed);
-            }
-            self.check_section(section)?;
-            // The next attempt creates a removed topic again.
-            let topic = records.topic;
-            self.state.topic_name(topic).map(drop).ok_or(Refused::NoSuchTopic { topic })
-        })
+    /// The next attempt creates a removed topic again.
+    fn check_emitted(&self, topics: EventsResult) -> Result<(), Refused> {
+        let removed = topics?.into_iter().find(|&topic| self.state.topic_name(topic).is_none());
+        removed.map_or(Ok(()), |topic| Err(Refused::NoSuchTopic { topic }))
     }
 }
 

@@ -10,9 +10,11 @@ use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::row::Row;
 
+use crate::compression::CompressedBatch;
 use crate::declaration::Declaration;
 use crate::member;
 use crate::message::Message;
+use crate::screening::Screened;
 use crate::task::TaskResult;
 
 /// An input of the process. `R` is the value that the driver needs to reply to a caller, for
@@ -61,6 +63,8 @@ pub enum Input<R> {
     Written(Persisted),
     /// An [`Output::Run`](crate::Output::Run) has finished.
     TaskDone(TaskResult),
+    /// An [`Output::Compress`](crate::Output::Compress) has finished.
+    Compressed(CompressedBatch),
     /// From the services and workers of this process.
     Member(member::Input),
     /// The handlers of a group cannot run in this process. It leaves the group without waiting for
@@ -95,6 +99,8 @@ pub enum Input<R> {
         from: NodeId,
         message: Message,
     },
+    /// As [`Input::Message`] from an instance, but another thread has already done the costly checks.
+    Screened { from: NodeId, message: Screened },
     /// The node is stopping: publishers get a result now, and no more batches are sent.
     Stop,
 }

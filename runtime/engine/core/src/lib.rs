@@ -40,9 +40,13 @@ pub mod session;
 
 pub mod message;
 
+mod screening;
+
 mod authorization;
 
 pub mod task;
+
+pub mod compression;
 
 mod output;
 
@@ -64,4 +68,5 @@ pub use input::{Input, StateEdit};
 pub use message::{CommandFailure, CommandResult, Message};
 pub use output::{Note, Notice, Output, PauseReason, PublishedBatch};
 pub use process::{Leader, NextWork, Parts, Process};
+pub use screening::Screened;
 pub use task::{Task, TaskResult};

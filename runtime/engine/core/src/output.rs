@@ -13,6 +13,7 @@ use tidings_types::offset::Offset;
 use tidings_types::share::ShareExceeded;
 use tidings_types::sync::{BatchCell, Permit};
 
+use crate::compression::CompressionJob;
 use crate::error::BatchResult;
 use crate::message::{CommandResult, Message};
 use crate::session::BadMessage;
@@ -26,6 +27,8 @@ pub enum Output<R> {
     Write(WriteJob),
     /// Run this task on another thread. Its result returns as [`Input::TaskDone`](crate::Input::TaskDone).
     Run(Task),
+    /// Run this job; in a node, on another thread. Its result returns as [`Input::Compressed`](crate::Input::Compressed).
+    Compress(CompressionJob),
     /// Give the callers of a batch their result.
     Published(PublishedBatch),
     /// Reply to a caller.

@@ -88,6 +88,7 @@ use crate::process::releaser::Releaser;
 use crate::process::requests::{Requester, Requests};
 use crate::process::ticker::Ticker;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
+use crate::screening::{Screened, screen};
 use crate::session::{SessionId, ToLeader, ToMember};
 use crate::task::{Done, EventRead, ReadResult, StoreResult, Task};
 
@@ -338,6 +339,7 @@ impl<R> Process<R> {
         match input {
             Input::Wake => {}
             Input::BatchReady(topic) => self.sender.batch_ready(topic),
+            Input::Compressed(batch) => self.producer.batch_compressed(now.mono, batch),
             Input::Command { command, reply } => self.command(now, command, reply, out),
             Input::JoinGroup { group, declaration, reply } => {
                 self.join_group(now, group, (declaration, reply), out);
@@ -381,7 +383,10 @@ impl<R> Process<R> {
             Input::LinkDown(peer) => self.link_down(now, peer, false, out),
             Input::LinkBroken(peer) => self.link_down(now, peer, true, out),
             Input::Message { from, message } if from.is_instance() => {
-                self.instance_message(now, from, message, out);
+                self.instance_message(now, from, message, screen, out);
+            }
+            Input::Screened { from, message: Screened { message, findings } } => {
+                self.instance_message(now, from, message, |_| findings, out);
             }
             Input::Message { from, message } => self.message(now, from, message, out),
             Input::Stop => {
@@ -459,6 +464,7 @@ impl<R> Process<R> {
                 }
             }
         }
+        out.extend(self.producer.take_compressions().map(Output::Compress));
         out.extend(self.producer.take_published().map(Output::Published));
     }
 

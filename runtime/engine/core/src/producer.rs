@@ -13,7 +13,7 @@
 //! Invariants:
 //! - Each batch that was sent ends in exactly one [`PublishedBatch`].
 //! - Batches are proposed in order, and no batch is proposed while an earlier batch waits to be
-//!   proposed. So the log sees a gap only if a proposal was lost.
+//!   compressed or proposed. So the log sees a gap only if a proposal was lost.
 //! - The log keeps the results of at least as many batches as can be in flight, so the result of
 //!   each of them can be requested again.
 //! - A possibly stored batch is given up before the log forgets its producer. After that, sequence
@@ -38,13 +38,14 @@ use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::records::{RecordsBuilder, renumber};
 use tidings_types::limits::{
-    PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT, PRODUCER_BATCHES_IN_FLIGHT_MAX,
-    PRODUCER_BYTES_IN_FLIGHT, PRODUCER_IDLE_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER,
-    PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
+    COMPRESSED_BATCH_BYTES_MIN, PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT,
+    PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_BYTES_IN_FLIGHT, PRODUCER_IDLE_MAX,
+    PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
 };
 use tidings_types::seam::Rng;
 use tidings_types::sync::{BatchCell, NextBatch, Permit, SealedBatch};
 
+use crate::compression::{CompressedBatch, CompressionJob};
 use crate::error::{BatchResult, PublishError};
 use crate::message::NotProposed;
 use crate::output::PublishedBatch;
@@ -90,6 +91,9 @@ pub struct Producer<R> {
     resend_at: Option<Duration>,
     resend_backoff: Backoff,
     wake_at: Option<Duration>,
+    n_compressions: u64,
+    /// Jobs for the driver.
+    compressions: Vec<CompressionJob>,
     /// Records sections for the leader, each with the token of its proposal.
     proposals: VecDeque<(Token, Bytes)>,
     /// Batches that have ended.
@@ -116,6 +120,8 @@ impl<R: Rng> Producer<R> {
             resend_at: None,
             resend_backoff: Backoff::new(PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX),
             wake_at: None,
+            n_compressions: 0,
+            compressions: Vec::new(),
             proposals: VecDeque::new(),
             published: Vec::new(),
         }
@@ -133,6 +139,11 @@ impl<R: Rng> Producer<R> {
     /// Takes the next records section for the leader, and the token of its proposal.
     pub fn next_proposal(&mut self) -> Option<(Token, Bytes)> {
         self.proposals.pop_front()
+    }
+
+    /// Takes the new jobs. Each result must be passed to [`Producer::batch_compressed`].
+    pub fn take_compressions(&mut self) -> impl Iterator<Item = CompressionJob> {
+        self.compressions.drain(..)
     }
 
     /// Takes the batches that have ended, so that their callers get the results.
@@ -162,13 +173,32 @@ impl<R: Rng> Producer<R> {
     /// If the batch is empty, or if too many batches are in flight.
     pub fn send(&mut self, now: Duration, topic: TopicId, batch: SealedBatch<BatchResult>) {
         assert!(batch.builder.n_events() > 0, "a batch has an event");
-        let batch = ProducerBatch::new(topic, batch);
+        let mut batch = ProducerBatch::new(topic, batch);
         assert!(
             self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || batch.deadline <= now,
             "a batch is sent only when `send_at` allows it"
         );
+        if COMPRESSED_BATCH_BYTES_MIN <= batch.n_bytes && now < batch.deadline {
+            self.n_compressions += 1;
+            self.compressions.push(batch.start_compression(self.n_compressions));
+        }
         self.in_flight.push_back(batch);
         self.sent_at = now;
+        self.advance(now);
+    }
+
+    /// A job has ended. Its batch may have failed meanwhile.
+    pub fn batch_compressed(
+        &mut self,
+        now: Duration,
+        CompressedBatch { id, section }: CompressedBatch,
+    ) {
+        let mut contents = self.in_flight.iter_mut().map(|batch| &mut batch.content);
+        if let Some(content) =
+            contents.find(|it| matches!(it, Content::Compressing(job) if *job == id))
+        {
+            *content = Content::Sealed(section, (ProducerId::NONE, Sequence::new(0)));
+        }
         self.advance(now);
     }
 
@@ -375,7 +405,8 @@ impl<R: Rng> Producer<R> {
             if batch.proposal.is_some() {
                 continue;
             }
-            if batch.number.is_none() && !has_free_number {
+            let is_compressing = matches!(batch.content, Content::Compressing(_));
+            if is_compressing || batch.number.is_none() && !has_free_number {
                 return;
             }
             let sequence = *batch.number.get_or_insert(self.next_number);
@@ -455,6 +486,8 @@ struct Callers {
 #[derive(Debug)]
 enum Content {
     Open(RecordsBuilder),
+    /// The [`CompressionJob`] with this id has the events.
+    Compressing(u64),
     Sealed(Bytes, (ProducerId, Sequence)),
     /// Only during a change.
     Taken,
@@ -474,6 +507,14 @@ impl ProducerBatch {
             refusal: None,
             content: Content::Open(builder),
         }
+    }
+
+    fn start_compression(&mut self, id: u64) -> CompressionJob {
+        let Content::Open(builder) = mem::replace(&mut self.content, Content::Compressing(id))
+        else {
+            unreachable!("only a new batch is compressed");
+        };
+        CompressionJob { id, topic: self.topic, builder }
     }
 
     /// Whether the callers still wait for their result.
@@ -511,6 +552,7 @@ impl ProducerBatch {
                 assert!(!self.is_possibly_stored, "a possibly stored batch keeps its number");
                 renumber(section, producer, sequence)
             }
+            Content::Compressing(_) => unreachable!("a batch is proposed after its compression"),
             Content::Taken => unreachable!("the content is always set below"),
         };
         self.content = Content::Sealed(section.clone(), number);

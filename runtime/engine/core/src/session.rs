@@ -23,9 +23,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_types::id::{GroupId, Incarnation, TopicId, WorkerId};
+use tidings_types::layout::Malformed;
+use tidings_types::layout::records::emitted_bytes;
 use tidings_types::limits::{
-    DELIVERY_EVENTS_MAX, GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX, ID_BYTES_MAX,
-    INSTANCE_RESUMES_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX, RESUME_EVENTS_MAX,
+    DELIVERY_EVENTS_MAX, FRAME_BYTES_MAX, GROUP_PATTERNS_MAX, GROUP_TYPES_MAX, GROUP_WORKERS_MAX,
+    ID_BYTES_MAX, INSTANCE_RESUMES_BYTES_MAX, MESSAGE_BYTES_MAX, RESUME_BATCHES_MAX,
+    RESUME_EVENTS_MAX,
 };
 use tidings_types::name::TopicName;
 use tidings_types::offset::{GroupEpoch, Offset};
@@ -194,6 +197,10 @@ pub enum BadMessage {
     ResumeTooManyBytes,
     #[error("a batch must be a records section of the sender's producer")]
     InvalidSection,
+    #[error("the new row of a key is invalid: {0}")]
+    InvalidRow(Malformed),
+    #[error("the uncompressed events and rows of a message exceed {FRAME_BYTES_MAX} bytes")]
+    TooLarge,
     #[error(
         "a service can declare {GROUP_TYPES_MAX} event types of {ID_BYTES_MAX} bytes with {GROUP_PATTERNS_MAX} \
          patterns, and a batch can wait for a day"
@@ -244,7 +251,7 @@ impl Resume {
         };
         let of_result = |result: &DeliveryResult| match result {
             DeliveryResult::DoneEmitting(emitted) | DeliveryResult::Reacted(emitted) => {
-                emitted.iter().map(|section| section.len()).sum()
+                emitted_bytes(emitted)
             }
             DeliveryResult::Done => 0,
             _ => MESSAGE_BYTES_MAX,

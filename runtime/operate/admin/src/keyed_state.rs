@@ -9,7 +9,7 @@ use tidings_node::error::ReadError;
 use tidings_state_machine::{EventState, GroupView, StateMachine};
 use tidings_store::Page;
 use tidings_types::id::GroupId;
-use tidings_types::layout::row::{Row, RowTimer};
+use tidings_types::layout::row::{Row, RowTimer, row_bytes};
 use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -71,7 +71,16 @@ impl Admin {
         if end.as_ref().is_some_and(|end| *end <= start) {
             return Ok((Vec::new(), None));
         }
-        let Page { rows, has_more } = self.scan(table, KeyRange { start, end }, limit).await?;
+        let Page { mut rows, mut has_more } =
+            self.scan(table, KeyRange { start, end }, limit).await?;
+        // The store has counted the compressed sizes.
+        let mut n_bytes = 0;
+        rows.retain(|(_, row)| {
+            let fits = n_bytes < PAGE_BYTES;
+            n_bytes += row_bytes(row);
+            has_more |= !fits;
+            fits
+        });
         let cursor = rows.last().filter(|_| has_more).map(|(key, _)| successor(key));
         let describe = |(key, row): (Bytes, Bytes)| {
             Row::parse(row).map(|row| KeyStateInfo::new(&key, row)).map_err(unreadable)

@@ -150,6 +150,7 @@ impl Admin {
             events: topic.n_events,
             broker: self.reader.address_of(&topic.name).map(str::to_owned),
             bytes: topic.n_bytes,
+            uncompressed_bytes: topic.uncompressed_bytes,
             retention: retention_info(&topic.retention, &cluster),
             overrun: overrun_text(&topic.retention),
             groups: readers.remove(topic.name.as_str()).unwrap_or_default(),

@@ -15,7 +15,6 @@ use tidings_node::telemetry::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
-use tidings_types::id::{ProducerId, Sequence};
 use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply;
@@ -151,7 +150,7 @@ impl Emitted {
                 return Err(Problem::new(code.unwrap_or(error_codes::PUBLISH_REFUSED), detail));
             }
             publisher.add_publisher(topic, group.as_str());
-            sealed.push(section.finish(topic, ProducerId::NONE, Sequence::new(0)));
+            sealed.push(section.finish_compressed(topic));
         }
         sealed.extend(self.reply);
         Ok(sealed)

@@ -83,7 +83,7 @@ export function topicsPage() {
               h('th.number', 'Rate'),
               h('th.wide-only', 'Last hour'),
               h('th.number', 'Events'),
-              h('th.number.wide-only', 'Size'),
+              h('th.number.wide-only', 'On disk'),
               h('th.wide-only', 'Kept'),
               h('th.wide-only', 'Published by'),
               h('th.fill', 'Subscribers'),
@@ -184,7 +184,7 @@ export function topicPage(name) {
       h('h1', name),
       h(
         'span.soft',
-        `${rate(topic.published_per_second)}, ${count(topic.events, 'event')}, ${bytes(topic.bytes)}, kept ${kept(topic.retention)}`,
+        `${rate(topic.published_per_second)}, ${count(topic.events, 'event')}, ${bytes(topic.uncompressed_bytes)} (${bytes(topic.bytes)} on disk), kept ${kept(topic.retention)}`,
       ),
       h(
         'div.actions',

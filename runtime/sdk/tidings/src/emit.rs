@@ -236,7 +236,7 @@ impl Emitted {
                     format!("cannot emit an event to {}: {refused}", section.first_type.topic);
                 return Err(Failure::without_room(why));
             }
-            sealed.push(section.builder.finish(topic, ProducerId::NONE, Sequence::new(0)));
+            sealed.push(section.builder.finish_compressed(topic));
         }
         sealed.extend(self.reply);
         Ok(sealed)

@@ -7,6 +7,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 use tidings_node::service::row_edits::{row_of, take_fired, unreadable_state};
 use tidings_types::derived_id::DerivedIds;
+use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::timer::TIMER_TYPE;
@@ -68,7 +69,8 @@ async fn handle<S: Stateful, E: Event>(
         let failure = Failure::fatal("the event has no key, and a stateful service needs one");
         return worker_context.failed(&delivery, &failure, events);
     }
-    let mut row = row_of(&delivery);
+    let seen = row_of(&delivery);
+    let mut row = seen.clone();
     let is_timer = E::TYPE == TIMER_TYPE;
     if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
         return skipped;
@@ -85,7 +87,7 @@ async fn handle<S: Stateful, E: Event>(
     let call = worker_context.prepare_call(&cx.metadata, 1);
     let handled = call.run(handler.call(service, &mut state, event, &mut cx)).await;
     if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
-        events.change_row(row.encode());
+        events.change_row(row.encode_compressed());
     }
     let changed = handled.and_then(|()| {
         let readable: &[u8] = if row.version == S::VERSION { &row.state } else { &[] };
@@ -95,9 +97,7 @@ async fn handle<S: Stateful, E: Event>(
         edit_timers(&mut row, &mut cx, worker_context)
     });
     let result = match changed {
-        Ok(()) => {
-            commit(row.encode(), (&cx.metadata.delivery, cx.emitted), worker_context, events).await
-        }
+        Ok(()) => commit((&row, &seen), cx.emitted, worker_context, events).await,
         Err(failure) => Err(failure),
     };
     let result =
@@ -117,21 +117,21 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
     std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::fatal)
 }
 
-/// The result of a success that leaves this row.
+/// The result of a success that leaves this row in place of the row that it has seen.
 async fn commit(
-    row: Bytes,
-    (delivery, emitted): (&Delivery, Emitted),
+    (row, seen): (&Row, &Row),
+    emitted: Emitted,
     worker_context: &WorkerContext,
     events: &WorkerEvents,
 ) -> Result<DeliveryResult, Failure> {
     let sections = emitted.seal(worker_context.context.publisher()).await?;
-    let n_bytes = row.len() + sections.iter().map(Bytes::len).sum::<usize>();
+    let n_bytes = row.n_bytes() + emitted_bytes(&sections);
     if TRANSACTION_BYTES_MAX < n_bytes {
         return Err(Failure::fatal(format!(
             "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
         )));
     }
-    if delivery.row.as_deref() != Some(&row) {
+    if let Some(row) = row.replacing(seen) {
         events.change_row(row);
     }
     Ok(if sections.is_empty() {

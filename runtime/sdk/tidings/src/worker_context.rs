@@ -13,6 +13,7 @@ use tidings_node::telemetry::spans::Parent;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::records::emitted_bytes;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
@@ -175,7 +176,7 @@ impl WorkerContext {
             Err(failure) => Err(failure),
         };
         let n_bytes = |sections: &[Bytes]| -> usize {
-            delivery.event.encoded_bytes() + sections.iter().map(Bytes::len).sum::<usize>()
+            delivery.event.encoded_bytes() + emitted_bytes(sections)
         };
         let error = match sealed {
             Ok(sections) if sections.is_empty() || n_bytes(&sections) <= TRANSACTION_BYTES_MAX => {

@@ -1,9 +1,9 @@
 //! Finds the segment and the section of an event by topic and offset, or by stored time.
 //!
-//! Memory use: 24 bytes per segment and topic, the sections of segments without an index file, and
-//! loaded index files up to [`LOADED_BYTES_MAX`].
+//! Memory use: 48 bytes per segment and topic, the sections of segments without an index file, and
+//! the [`SectionCache`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,12 +11,10 @@ use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::offset::{Offset, Position};
 
-use crate::index_file::TopicRange;
+use crate::index_file::{SectionList, TopicRange};
+use crate::section_cache::SectionCache;
 use crate::section_index::{SectionIndex, SectionLocation, encode_local};
 use crate::segment::Segment;
-
-/// Size of the sections that are cached from index files; at least one file is cached.
-const LOADED_BYTES_MAX: usize = 8 << 20;
 
 /// Index of all readable events.
 #[derive(Default)]
@@ -28,7 +26,7 @@ pub(crate) struct EventIndex {
     /// For each topic, its first offset in each segment, ascending.
     runs: BTreeMap<TopicId, Vec<SegmentRun>>,
     ends: BTreeMap<TopicId, Offset>,
-    loaded: VecDeque<(u64, Arc<SectionIndex>)>,
+    pub(crate) cache: SectionCache,
 }
 
 #[derive(Clone, Copy)]
@@ -37,16 +35,18 @@ struct SegmentRun {
     first: Offset,
     /// The latest time at which one of its events was stored.
     newest_stored_ms: u64,
+    /// `None` until the segment has an index file.
+    list: Option<SectionList>,
 }
 
 /// Result of looking up an event.
-pub(crate) enum EventLocation {
+pub(crate) enum EventLocation<'a> {
     /// No segment has the event.
     Nothing,
-    /// The sections of its segment are in memory.
-    Here(Arc<SectionIndex>),
-    /// The index file of its segment must be read.
-    OnDisk(Segment),
+    /// The sections of its topic in its segment are in memory.
+    Here(&'a [SectionLocation]),
+    /// They must be read from the index file.
+    OnDisk(Segment, SectionList),
 }
 
 impl EventIndex {
@@ -64,28 +64,29 @@ impl EventIndex {
     /// Adds a segment with an index file.
     pub(crate) fn add_indexed(&mut self, segment: Segment, topics: &[TopicRange]) {
         self.segments.insert(segment.first, segment);
-        for range in topics {
-            self.add_run(
-                range.topic,
-                segment.number,
-                range.first..range.end,
-                range.newest_stored_ms,
-            );
+        for &TopicRange { topic, list, first, end, newest_stored_ms } in topics {
+            self.add_run(topic, segment.number, first..end, newest_stored_ms).list = Some(list);
         }
     }
 
-    fn add_run(&mut self, topic: TopicId, number: u64, events: Range<Offset>, stored_ms: u64) {
-        let runs = self.runs.entry(topic).or_default();
-        let idx = runs.partition_point(|run| run.number < number);
-        match runs.get_mut(idx).filter(|run| run.number == number) {
-            Some(run) => run.newest_stored_ms = run.newest_stored_ms.max(stored_ms),
-            None => runs.insert(
-                idx,
-                SegmentRun { number, first: events.start, newest_stored_ms: stored_ms },
-            ),
-        }
+    fn add_run(
+        &mut self,
+        topic: TopicId,
+        number: u64,
+        events: Range<Offset>,
+        stored_ms: u64,
+    ) -> &mut SegmentRun {
         let known = self.ends.entry(topic).or_default();
         *known = events.end.max(*known);
+        let runs = self.runs.entry(topic).or_default();
+        let idx = runs.partition_point(|run| run.number < number);
+        if runs.get(idx).is_none_or(|run| run.number != number) {
+            let first = events.start;
+            runs.insert(idx, SegmentRun { number, first, newest_stored_ms: 0, list: None });
+        }
+        let run = runs.get_mut(idx).expect("found or just inserted");
+        run.newest_stored_ms = run.newest_stored_ms.max(stored_ms);
+        run
     }
 
     /// Adds new events. The events of a segment with an index file are already known.
@@ -114,14 +115,14 @@ impl EventIndex {
         self.ends.get(&topic).copied().unwrap_or_default()
     }
 
-    pub(crate) fn locate(&self, topic: TopicId, from: Offset) -> EventLocation {
+    pub(crate) fn locate(&self, topic: TopicId, from: Offset) -> EventLocation<'_> {
         if self.end(topic) <= from {
             return EventLocation::Nothing;
         }
         let runs = self.runs.get(&topic).map(Vec::as_slice).unwrap_or_default();
         let n_upto = runs.partition_point(|run| run.first <= from);
         let run = n_upto.checked_sub(1).and_then(|idx| runs.get(idx));
-        run.map_or(EventLocation::Nothing, |run| self.location_of(run))
+        run.map_or(EventLocation::Nothing, |run| self.location_of(topic, run))
     }
 
     /// The first offset of the topic in the first segment that begins after this offset, or in any segment.
@@ -135,10 +136,10 @@ impl EventIndex {
     }
 
     /// The first segment with events of the topic that were stored at `since_ms` or later.
-    pub(crate) fn locate_stored_since(&self, topic: TopicId, since_ms: u64) -> EventLocation {
+    pub(crate) fn locate_stored_since(&self, topic: TopicId, since_ms: u64) -> EventLocation<'_> {
         let mut runs = self.runs.get(&topic).into_iter().flatten();
         let run = runs.find(|run| since_ms <= run.newest_stored_ms);
-        run.map_or(EventLocation::Nothing, |run| self.location_of(run))
+        run.map_or(EventLocation::Nothing, |run| self.location_of(topic, run))
     }
 
     /// The latest stored time in the last segment of each topic.
@@ -146,17 +147,16 @@ impl EventIndex {
         self.runs.values().filter_map(|runs| Some(runs.last()?.newest_stored_ms)).max()
     }
 
-    fn location_of(&self, run: &SegmentRun) -> EventLocation {
-        let in_memory = || self.loaded.iter().find(|(number, _)| *number == run.number);
-        let sections = self.open.get(&run.number).or_else(|| Some(&in_memory()?.1));
-        match sections {
-            Some(sections) => EventLocation::Here(sections.clone()),
-            None => {
-                let mut segments = self.segments.values().rev();
-                let segment = segments.find(|segment| segment.number == run.number);
-                EventLocation::OnDisk(*segment.expect("every run belongs to a known segment"))
-            }
+    fn location_of(&self, topic: TopicId, run: &SegmentRun) -> EventLocation<'_> {
+        let Some(list) = run.list else {
+            let sections = self.open.get(&run.number).and_then(|open| open.by_topic.get(&topic));
+            return sections.map_or(EventLocation::Nothing, |it| EventLocation::Here(it));
+        };
+        if let Some(sections) = self.cache.get((run.number, topic)) {
+            return EventLocation::Here(sections);
         }
+        let segment = self.segments().rfind(|segment| segment.number == run.number);
+        EventLocation::OnDisk(segment.expect("every run belongs to a known segment"), list)
     }
 
     /// The sections of a segment without an index file.
@@ -165,20 +165,9 @@ impl EventIndex {
     }
 
     /// The index file of a segment was written.
-    pub(crate) fn index_file_written(&mut self, number: u64) {
-        if let Some(sections) = self.open.remove(&number) {
-            self.loaded(number, sections);
-        }
-    }
-
-    /// Caches the sections from an index file.
-    pub(crate) fn loaded(&mut self, number: u64, sections: Arc<SectionIndex>) {
-        self.loaded.retain(|(loaded, _)| *loaded != number);
-        self.loaded.push_back((number, sections));
-        let mut n_bytes: usize =
-            self.loaded.iter().map(|(_, sections)| sections.memory_bytes()).sum();
-        while n_bytes > LOADED_BYTES_MAX && self.loaded.len() > 1 {
-            n_bytes -= self.loaded.pop_front().map_or(0, |(_, old)| old.memory_bytes());
+    pub(crate) fn index_file_written(&mut self, segment: Segment, topics: &[TopicRange]) {
+        if self.open.remove(&segment.number).is_some() {
+            self.add_indexed(segment, topics);
         }
     }
 
@@ -186,7 +175,6 @@ impl EventIndex {
     pub(crate) fn drop_before(&mut self, number: u64) {
         self.segments.retain(|_, segment| segment.number >= number);
         self.open.retain(|&open, _| open >= number);
-        self.loaded.retain(|(loaded, _)| *loaded >= number);
         for runs in self.runs.values_mut() {
             runs.retain(|run| run.number >= number);
         }

@@ -93,13 +93,6 @@ impl Frames {
         Ok(is_intact.then_some(Frame { header, position, body }))
     }
 
-    /// Makes a part of the last frame that was read fit to be kept. A slice keeps the whole buffer of
-    /// the read alive, so the part is copied unless it nearly fills the buffer.
-    pub(crate) fn detach(&self, part: Bytes) -> Bytes {
-        let is_nearly_all = self.window.len() <= part.len() + part.len() / 8;
-        if is_nearly_all { part } else { Bytes::copy_from_slice(&part) }
-    }
-
     /// Searches for an intact frame that `is_wanted` accepts, at any aligned position after `from`.
     pub(crate) fn find(
         &mut self,

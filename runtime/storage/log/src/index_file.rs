@@ -7,25 +7,26 @@
 //!   72 n_topics u32   76 n_sections u32      80 crc32c u32 of part b   84 0 u32
 //!   88 index u64 · term u64                                    (n_runs times)
 //!      topic u32 · n_sections u32 · first offset u64 · end offset u64
-//!      · newest stored time u64                                (n_topics times)
+//!      · newest stored time u64 · crc32c u32 of its sections   (n_topics times)
 //!   part b
-//!      section 40 B, see `section_index`                              (n_sections times, by topic)
+//!      section 56 B, see `section_index`                              (n_sections times, by topic)
 //!      frame position u64                                       (n_entries times)
 //! ```
 //!
 //! An index file is written once all entries of its segment are applied, and can be rebuilt by
-//! applying them again. A start reads part a of each file; part b is only read on demand. The
-//! segment's salt ties the file to its segment.
+//! applying them again. A start reads part a of each file; a reader of a topic reads only the sections of
+//! that topic. The segment's salt ties the file to its segment.
 
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Offset, Position, Term};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, File};
 use crate::identity::FORMAT;
 use crate::section_index::{SECTION_BYTES, SectionIndex, SectionLocation};
 use crate::segment::{self, Segment};
@@ -35,7 +36,7 @@ use crate::small_file;
 const MAGIC: u32 = 0x5844_4954; // "TIDX"
 const HEADER_BYTES: usize = 88;
 const RUN_BYTES: usize = 16;
-const TOPIC_BYTES: usize = 32;
+const TOPIC_BYTES: usize = 36;
 /// Size of the first read; part a is rarely larger.
 const READ_BYTES: usize = 16 << 10;
 
@@ -61,23 +62,72 @@ pub(crate) struct IndexHead {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TopicRange {
     pub(crate) topic: TopicId,
-    pub(crate) n_sections: u32,
+    pub(crate) list: SectionList,
     pub(crate) first: Offset,
     pub(crate) end: Offset,
     /// The latest time at which one of them was stored.
     pub(crate) newest_stored_ms: u64,
 }
 
+/// Where an index file has the sections of one topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SectionList {
+    at: u64,
+    n_sections: u32,
+    crc: u32,
+}
+
+impl SectionList {
+    const fn n_bytes(self) -> usize {
+        self.n_sections as usize * SECTION_BYTES
+    }
+
+    /// Reads the sections; `None` if the file does not exist or they are damaged.
+    pub(crate) fn read(
+        self,
+        disk: &dyn Disk,
+        segment: &Segment,
+    ) -> io::Result<Option<Vec<SectionLocation>>> {
+        let Some(file) = open(disk, segment)? else { return Ok(None) };
+        let mut bytes = vec![0; self.n_bytes()];
+        let n_read = file.read_at(&mut bytes, self.at)?;
+        bytes.truncate(n_read);
+        Ok(self.parse(bytes.into(), &(segment.first_frame()..segment.end())).ok())
+    }
+
+    fn parse(
+        self,
+        bytes: Bytes,
+        space: &Range<Position>,
+    ) -> Result<Vec<SectionLocation>, Malformed> {
+        let crc = crc32c::crc32c(&bytes);
+        let mut reader = ByteReader::new("index file", bytes);
+        if crc != self.crc {
+            return Err(reader.malformed("crc does not match"));
+        }
+        let sections = SectionLocation::take_all(&mut reader, self.n_sections as usize)?;
+        let mut end = 0;
+        for section in &sections {
+            if section.first.get() < end || !space.contains(&section.position) {
+                return Err(reader.malformed("section at an invalid position"));
+            }
+            let next = section.first.get().checked_add(section.n_events.into());
+            end = next.ok_or(reader.malformed("offset overflows"))?;
+        }
+        Ok(sections)
+    }
+}
+
 fn length(n: usize) -> [u8; 4] {
     u32::try_from(n).expect("a segment has far fewer").to_le_bytes()
 }
 
-/// Writes the index file of a closed segment.
+/// Writes the index file of a closed segment, and returns its topics.
 pub(crate) fn write(
     disk: &dyn Disk,
     closed: &ClosedSegment,
     sections: &SectionIndex,
-) -> io::Result<()> {
+) -> io::Result<Vec<TopicRange>> {
     let ClosedSegment { segment, entries } = closed;
     let mut b = Vec::new();
     let mut topics = Vec::new();
@@ -88,7 +138,9 @@ pub(crate) fn write(
         topics.extend(first.first.get().to_le_bytes());
         topics.extend(last.end().get().to_le_bytes());
         topics.extend(last.newest_stored_ms.to_le_bytes());
+        let start = b.len();
         sections.iter().for_each(|section| section.encode(&mut b));
+        topics.extend(crc32c::crc32c(b.split_at(start).1).to_le_bytes());
     }
     let n_sections = b.len() / SECTION_BYTES;
     for (_, position) in &entries.entries {
@@ -118,9 +170,9 @@ pub(crate) fn write(
         a.extend(term.get().to_le_bytes());
     }
     a.extend(topics);
-    let mut start = MAGIC.to_le_bytes().to_vec();
-    start.extend(crc32c::crc32c(&a).to_le_bytes());
-    small_file::replace(disk, segment::DIR, &segment::index_name(segment.number), &[&start, &a, &b])
+    let head = [&MAGIC.to_le_bytes(), &crc32c::crc32c(&a).to_le_bytes(), a.as_slice()].concat();
+    small_file::replace(disk, segment::DIR, &segment::index_name(segment.number), &[&head, &b])?;
+    Ok(parse_head(segment, head.into()).expect("it was just encoded").topics)
 }
 
 /// Path of a segment's index file.
@@ -128,13 +180,17 @@ pub(crate) fn path(number: u64) -> String {
     format!("{}/{}", segment::DIR, segment::index_name(number))
 }
 
+/// `None` if the file does not exist.
+fn open(disk: &dyn Disk, segment: &Segment) -> io::Result<Option<Arc<dyn File>>> {
+    match disk.open(&path(segment.number)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
 /// Reads part a; `None` if the file does not exist or is damaged.
 pub(crate) fn read_head(disk: &dyn Disk, segment: &Segment) -> io::Result<Option<IndexHead>> {
-    let file = match disk.open(&path(segment.number)) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    let Some(file) = open(disk, segment)? else { return Ok(None) };
     let file_bytes = usize::try_from(file.len_bytes()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; READ_BYTES.min(file_bytes)];
     file.read_at(&mut bytes, 0)?;
@@ -179,15 +235,14 @@ fn parse_head(segment: &Segment, bytes: Bytes) -> Result<IndexHead, Malformed> {
     for _ in 0..n_runs {
         runs.push((LogIndex::new(reader.u64()?), Term::new(reader.u64()?)));
     }
-    let mut topics = Vec::new();
+    let (mut topics, mut at) = (Vec::new(), a_bytes as u64);
     for _ in 0..n_topics {
-        topics.push(TopicRange {
-            topic: TopicId::new(reader.u32()?),
-            n_sections: reader.u32()?,
-            first: Offset::new(reader.u64()?),
-            end: Offset::new(reader.u64()?),
-            newest_stored_ms: reader.u64()?,
-        });
+        let (topic, n_sections) = (TopicId::new(reader.u32()?), reader.u32()?);
+        let (first, end) = (Offset::new(reader.u64()?), Offset::new(reader.u64()?));
+        let newest_stored_ms = reader.u64()?;
+        let list = SectionList { at, n_sections, crc: reader.u32()? };
+        at += list.n_bytes() as u64;
+        topics.push(TopicRange { topic, list, first, end, newest_stored_ms });
     }
     reader.end()?;
     Ok(IndexHead {
@@ -231,7 +286,8 @@ impl IndexHead {
         };
         let first = self.runs.first().map(|&(first, _)| first);
         let starts = self.runs.iter().map(|&(start, _)| start);
-        let n_sections: u64 = self.topics.iter().map(|range| u64::from(range.n_sections)).sum();
+        let n_sections: u64 =
+            self.topics.iter().map(|range| u64::from(range.list.n_sections)).sum();
         first == (n_entries > 0).then_some(self.first)
             && starts.is_sorted_by(|a, b| a < b)
             && self.runs.last().is_none_or(|&(start, _)| start < end)
@@ -263,18 +319,7 @@ impl IndexHead {
         let mut reader = ByteReader::new("index file", bytes);
         let mut sections = SectionIndex::default();
         for range in &self.topics {
-            let mut of_topic = Vec::with_capacity(range.n_sections as usize);
-            let mut end = range.first;
-            for _ in 0..range.n_sections {
-                let section = SectionLocation::take(&mut reader)?;
-                let next = section.first.get().checked_add(u64::from(section.n_events));
-                let next = next.map(Offset::new).ok_or(reader.malformed("offset overflows"))?;
-                if section.first < end || !self.space.contains(&section.position) {
-                    return Err(reader.malformed("section at an invalid position"));
-                }
-                end = next;
-                of_topic.push(section);
-            }
+            let of_topic = range.list.parse(reader.bytes(range.list.n_bytes())?, &self.space)?;
             sections.by_topic.insert(range.topic, of_topic);
         }
         let mut entries = Vec::with_capacity(self.n_entries as usize);
@@ -305,6 +350,7 @@ impl IndexHead {
 #[cfg(test)]
 mod tests {
     use tidings_types::id::{ClusterId, NodeId};
+    use tidings_types::layout::records::StoredSection;
 
     use super::*;
     use crate::disk::MemoryDisk;
@@ -331,7 +377,10 @@ mod tests {
                 first,
                 position,
                 at: 24,
-                len: 99,
+                index: LogIndex::new(10),
+                stored_ms: newest_stored_ms,
+                stored: StoredSection { n_bytes: 99, header_crc: 4 },
+                events_bytes: 200,
                 n_events: 3,
                 n_skipped_bytes: 0,
                 newest_stored_ms,
@@ -348,14 +397,15 @@ mod tests {
         disk.crash();
         let head = read_head(&disk, &closed.segment).unwrap().unwrap();
         assert_eq!(head.runs, closed.entries.runs());
-        let range = |topic, n_sections, first, end, newest_stored_ms| TopicRange {
-            topic: TopicId::new(topic),
-            n_sections,
-            first: Offset::new(first),
-            end: Offset::new(end),
-            newest_stored_ms,
-        };
-        assert_eq!(head.topics, [range(1, 1, 0, 3, 6), range(2, 2, 5, 11, 9)]);
+        let ranges =
+            head.topics.iter().map(|it| (it.first.get()..it.end.get(), it.newest_stored_ms));
+        assert!(ranges.eq([(0..3, 6), (5..11, 9)]));
+        for TopicRange { topic, list, .. } in &head.topics {
+            assert_eq!(
+                list.read(&disk, &closed.segment).unwrap().unwrap(),
+                sections.by_topic[topic]
+            );
+        }
         let rest = head.read_rest(&disk, 3).unwrap();
         assert_eq!(rest, Some((sections, closed.entries)));
     }
@@ -365,14 +415,12 @@ mod tests {
         let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
         write(&disk, &closed, &sections).unwrap();
         let bytes = disk.bytes(&path(3)).unwrap();
-        assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 32 + 3 * 40 + 3 * 8);
+        assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 36 + 3 * 56 + 3 * 8);
         assert_eq!(bytes[..4], *b"TIDX");
         assert_eq!(bytes[8..16], *b"\x0c\0\0\0\x07\0\0\0");
         assert_eq!(bytes[64..80], *b"\x03\0\0\0\x02\0\0\0\x02\0\0\0\x03\0\0\0");
-        let section =
-            b"\0\0\0\0\0\0\0\0\x80\x12\x01\0\0\0\0\0\x18\0\0\0\x63\0\0\0\x03\0\0\0\0\0\0\0";
-        assert_eq!(bytes[184..216], *section);
-        assert_eq!(bytes[216..224], 6_u64.to_le_bytes());
+        assert_eq!(bytes[192..224], *[0, 0x1_1280, 10, 6].map(u64::to_le_bytes).as_flattened());
+        assert_eq!(bytes[224..248], *[24, 99, 4, 3, 0, 200].map(u32::to_le_bytes).as_flattened());
     }
 
     /// Every changed byte must be detected.
@@ -398,8 +446,8 @@ mod tests {
         let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
         write(&disk, &closed, &sections).unwrap();
         let whole = disk.bytes(&path(3)).unwrap();
-        let a_bytes = 88 + 2 * 16 + 2 * 32;
-        let (section, entry) = (a_bytes, a_bytes + 3 * 40);
+        let a_bytes = 88 + 2 * 16 + 2 * 36;
+        let (section, entry) = (a_bytes, a_bytes + 3 * 56);
         let invalid: [(usize, &[u8]); 9] = [
             (24, &[0xff; 8]),        // first index
             (32, &[0; 8]),           // highest index, below the last entry
@@ -408,12 +456,16 @@ mod tests {
             (124, &[0xff; 4]),       // too many sections of a topic
             (section, &[0xff; 8]),   // an offset that overflows
             (section + 8, &[0; 8]),  // a frame before the segment
-            (section + 42, &[0xff]), // descending offsets
+            (section + 58, &[0xff]), // descending offsets
             (entry + 5, &[0xff]),    // an entry after the segment
         ];
         for (at, bytes) in invalid {
             let mut bad = whole.clone();
             bad[at..at + bytes.len()].copy_from_slice(bytes);
+            for (crc_at, list) in [(152, section..section + 56), (188, section + 56..entry)] {
+                let crc = crc32c::crc32c(&bad[list]).to_le_bytes();
+                bad[crc_at..crc_at + 4].copy_from_slice(&crc);
+            }
             let crc_b = crc32c::crc32c(&bad[a_bytes..]).to_le_bytes();
             bad[80..84].copy_from_slice(&crc_b);
             let crc_a = crc32c::crc32c(&bad[8..a_bytes]).to_le_bytes();

@@ -48,6 +48,8 @@ mod segment_entries;
 
 mod section_index;
 
+mod section_cache;
+
 mod index_file;
 
 mod event_index;
@@ -69,6 +71,8 @@ mod damage;
 mod spare_space;
 
 mod shared;
+
+mod section_reader;
 
 pub mod reader;
 

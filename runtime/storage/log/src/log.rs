@@ -13,7 +13,6 @@ use std::sync::Arc;
 use tidings_types::effect::Accepted;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
-use tidings_types::layout::records::Records;
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::block::Block;
@@ -317,22 +316,28 @@ impl Log {
     /// # Panics
     /// If the entry is not persisted.
     pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
-        self.count_block(accepted.index, 0);
+        // A run between duplicates is a copy, and a compressed section keeps its events once they are read.
+        let (records, is_run) = (&accepted.records, accepted.records.stored() != accepted.stored);
+        let extra_bytes = if is_run { records.n_bytes() } else { records.decompressed_bytes() };
+        self.count_block(accepted.index, extra_bytes);
         let position = self.position(accepted.index).expect("only persisted entries are applied");
         let section = SectionLocation {
             first: accepted.offset_range.first,
             position,
             at: accepted.at,
-            len: u32::try_from(accepted.records.len()).expect("a section fits a frame"),
+            index: accepted.index,
+            stored_ms,
+            stored: accepted.stored,
+            events_bytes: u32::try_from(records.events_bytes()).expect("it fits a frame"),
             n_events: accepted.offset_range.n_events,
             n_skipped_bytes: accepted.n_skipped_bytes,
             newest_stored_ms: stored_ms,
         };
         let is_in_tail = self.tail_entry(accepted.index).is_some();
-        let records = Records::parse(accepted.records.clone());
         let mut events = self.shared.events();
         events.index.accept(&accepted.offset_range, section);
-        if let (true, Ok(records)) = (is_in_tail, records) {
+        if is_in_tail {
+            let records = records.clone();
             let &Accepted { offset_range, index, at, .. } = accepted;
             events.tail.push(Block { offset_range, index, at, stored_ms, records });
         }

@@ -103,8 +103,8 @@ fn write_index_file(closed: ClosedSegment, shared: &Shared) -> MaintenanceResult
         return MaintenanceResult::Done; // Purged in the meantime.
     };
     match index_file::write(&*shared.disk, &closed, &sections) {
-        Ok(()) => {
-            shared.events().index.index_file_written(number);
+        Ok(topics) => {
+            shared.events().index.index_file_written(closed.segment, &topics);
             MaintenanceResult::Done
         }
         Err(error) => {

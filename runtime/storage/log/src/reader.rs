@@ -3,12 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use tidings_types::effect::OffsetRange;
 use tidings_types::id::{ClusterId, TopicId};
-use tidings_types::layout::entry::stored_ms;
-use tidings_types::layout::frame::FrameKind;
-use tidings_types::layout::records::Records;
-use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{Offset, Position};
 
 use crate::archive_file::{self, ReadFrom};
@@ -17,10 +12,10 @@ use crate::archive_name::ArchiveName;
 use crate::archive_set::ArchiveSet;
 use crate::block::{Block, DiskSpace, TailRead};
 use crate::error::ReadError;
-use crate::event_index::EventLocation;
-use crate::frames::{Frame, Frames};
+use crate::event_index::{EventIndex, EventLocation};
 use crate::index_file;
-use crate::section_index::{SectionIndex, SectionLocation};
+use crate::section_index::{SectionLocation, first_stored_since, sections_from};
+use crate::section_reader::read_blocks;
 use crate::segment::{self, Segment};
 use crate::shared::Shared;
 
@@ -96,8 +91,11 @@ impl Reader {
             Ok(blocks.first().map(|block| block.offset_range.first))
         };
         let in_log = || {
-            let location = self.shared.events().index.locate_stored_since(topic, since_ms);
-            Ok(self.sections(location)?.and_then(|it| it.first_stored_since(topic, since_ms)))
+            self.search_sections(
+                topic,
+                |index| index.locate_stored_since(topic, since_ms),
+                |sections| first_stored_since(sections, since_ms),
+            )
         };
         self.wherever(find, in_archive, in_log)
     }
@@ -148,9 +146,11 @@ impl Reader {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
-        let location = self.shared.events().index.locate(topic, from);
-        let Some(sections) = self.sections(location)? else { return Ok(Vec::new()) };
-        let mut sections = sections.from(topic, from, max_bytes);
+        let mut sections = self.search_sections(
+            topic,
+            |index| index.locate(topic, from),
+            |sections| sections_from(sections, from, max_bytes),
+        )?;
         // A snapshot leaves a gap between the events before it and the events after it.
         if let Some(after) = sections.first().filter(|it| from < it.first) {
             let archived = self.shared.events().archive.files.next_start(topic, from);
@@ -164,12 +164,22 @@ impl Reader {
         self.blocks(topic, &sections)
     }
 
-    fn sections(&self, location: EventLocation) -> Result<Option<Arc<SectionIndex>>, ReadError> {
-        match location {
-            EventLocation::Nothing => Ok(None),
-            EventLocation::Here(sections) => Ok(Some(sections)),
-            EventLocation::OnDisk(segment) => self.load(&segment).map(Some),
-        }
+    /// Searches the sections that a topic has in the segment that `locate` chooses.
+    fn search_sections<T>(
+        &self,
+        topic: TopicId,
+        locate: impl FnOnce(&EventIndex) -> EventLocation<'_>,
+        search: impl FnOnce(&[SectionLocation]) -> T,
+    ) -> Result<T, ReadError> {
+        let (segment, list) = match locate(&self.shared.events().index) {
+            EventLocation::Nothing => return Ok(search(&[])),
+            EventLocation::Here(sections) => return Ok(search(sections)),
+            EventLocation::OnDisk(segment, list) => (segment, list),
+        };
+        let sections = self.intact_index(&segment, list.read(self.disk(), &segment))?;
+        let found = search(&sections);
+        self.shared.events().index.cache.insert((segment.number, topic), sections);
+        Ok(found)
     }
 
     /// When the newest events were stored, in milliseconds of wall time; `None` without events.
@@ -179,23 +189,24 @@ impl Reader {
         events.index.newest_stored_ms().or_else(archived)
     }
 
-    pub(crate) fn load(&self, segment: &Segment) -> Result<Arc<SectionIndex>, ReadError> {
-        let number = segment.number;
-        let disk = &*self.shared.disk;
-        let damaged = |why| {
-            // The next start rebuilds a missing index file.
+    /// Reads the whole index file of a segment, to find damage.
+    pub(crate) fn verify_index(&self, segment: &Segment) -> Result<(), ReadError> {
+        let head = self.intact_index(segment, index_file::read_head(self.disk(), segment))?;
+        self.intact_index(segment, head.read_rest(self.disk(), segment.number)).map(drop)
+    }
+
+    /// Unwraps a part of an index file. A damaged file is removed, so that the next start rebuilds it.
+    fn intact_index<T>(
+        &self,
+        segment: &Segment,
+        read: io::Result<Option<T>>,
+    ) -> Result<T, ReadError> {
+        let segment = segment.number;
+        read.map_err(failed("reading the index", segment))?.ok_or_else(|| {
             // If the file cannot be removed, the node stays damaged, and says so.
-            let _ = disk.remove(&index_file::path(number));
-            ReadError::DamagedIndex { segment: number, why }
-        };
-        let head = index_file::read_head(disk, segment);
-        let head = head.map_err(failed("reading the index", number))?;
-        let head = head.ok_or_else(|| damaged("it is missing, or its header is invalid"))?;
-        let rest = head.read_rest(disk, number).map_err(failed("reading the index", number))?;
-        let (sections, _) = rest.ok_or_else(|| damaged("crc does not match"))?;
-        let sections = Arc::new(sections);
-        self.shared.events().index.loaded(number, sections.clone());
-        Ok(sections)
+            let _ = self.disk().remove(&index_file::path(segment));
+            ReadError::DamagedIndex { segment, why: "it is missing, or its crc does not match" }
+        })
     }
 
     /// Reads sections of one segment, in ascending order of their frames.
@@ -212,19 +223,7 @@ impl Reader {
         };
         let file = self.shared.disk.open(&segment::path(segment.number));
         let file = file.map_err(failed("opening the file", segment.number))?;
-        let mut frames = Frames::new(segment, file, READ_STEP_BYTES);
-        let mut blocks = Vec::with_capacity(sections.len());
-        let mut frame: Option<Frame> = None;
-        for section in sections {
-            let known = frame.take().filter(|frame| frame.position == section.position);
-            let known = match known {
-                Some(known) => known,
-                None => entry_frame(&mut frames, section.position)?,
-            };
-            blocks.push(block(&frames, topic, section, &known)?);
-            frame = Some(known);
-        }
-        Ok(blocks)
+        read_blocks((&segment, &*file), topic, sections)
     }
 
     /// Bytes that can be written before another segment is needed.
@@ -277,47 +276,4 @@ impl Reader {
     pub fn durable(&self) -> Position {
         self.shared.durable()
     }
-}
-
-fn entry_frame(frames: &mut Frames, position: Position) -> Result<Frame, ReadError> {
-    let segment = frames.segment.number;
-    let damaged = |why| ReadError::Damaged { segment, position, why };
-    let frame = frames.read(position).map_err(failed("reading the file", segment))?;
-    let frame = frame.ok_or(damaged("invalid frame"))?;
-    if frame.header.kind != FrameKind::Entry {
-        return Err(damaged("the frame is not an entry"));
-    }
-    Ok(frame)
-}
-
-fn block(
-    frames: &Frames,
-    topic: TopicId,
-    section: &SectionLocation,
-    frame: &Frame,
-) -> Result<Block, ReadError> {
-    let segment = frames.segment.number;
-    let damaged = |why| ReadError::Damaged { segment, position: section.position, why };
-    let (start, n_skipped) = (section.at as usize, section.n_skipped_bytes as usize);
-    let end = start + n_skipped + section.len as usize;
-    if frame.body.len() < end {
-        return Err(damaged("the section exceeds its entry"));
-    }
-    let parse = |bytes| Records::parse(bytes).map_err(|malformed| damaged(malformed.why));
-    let bytes = frame.body.slice(start..end);
-    let stored = parse(bytes.clone())?;
-    let records = if stored.n_events == section.n_events {
-        parse(frames.detach(bytes))?
-    } else {
-        // The section has duplicates. The state machine has checked its crc, and the frame has its own.
-        let n_bytes = stored.events_bytes();
-        parse(stored.run(n_skipped.min(n_bytes)..n_bytes, section.n_events))?
-    };
-    records.check().map_err(|malformed| damaged(malformed.why))?;
-    if records.topic != topic {
-        return Err(damaged("the section belongs to another topic"));
-    }
-    let offset_range = OffsetRange { topic, first: section.first, n_events: section.n_events };
-    let (index, at) = (frame.header.index, section.at);
-    Ok(Block { offset_range, index, at, stored_ms: stored_ms(&frame.body), records })
 }

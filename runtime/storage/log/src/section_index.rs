@@ -1,9 +1,11 @@
 //! Locations of the accepted records sections of one segment, by topic, offset and stored time.
 //!
 //! ```text
-//!   section   first offset u64 · frame position u64 · at u32 · length u32
-//!             events u32 · skipped bytes u32 · newest stored time u64
+//!   section   first offset u64 · frame position u64 · entry index u64 · stored time u64
+//!             at u32 · stored bytes u32 · header crc u32 · events u32 · skipped bytes u32 · events bytes u32
 //! ```
+//!
+//! A location has everything that a reader needs from the frame and the entry, so it reads only the section.
 //!
 //! Duplicates stay in their entry, but get no offset. A section with duplicates has a location for each
 //! run of events between them.
@@ -12,11 +14,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tidings_types::id::TopicId;
+use tidings_types::layout::records::{RECORDS_HEADER_BYTES, StoredSection};
 use tidings_types::layout::{ByteReader, Malformed};
-use tidings_types::offset::{Offset, Position};
+use tidings_types::offset::{LogIndex, Offset, Position};
 
 /// Size of an encoded section.
-pub(crate) const SECTION_BYTES: usize = 40;
+pub(crate) const SECTION_BYTES: usize = 56;
 
 /// Location of one accepted records section, or of a run of its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,13 +28,19 @@ pub(crate) struct SectionLocation {
     pub(crate) first: Offset,
     /// Position of the frame.
     pub(crate) position: Position,
+    /// The entry in that frame.
+    pub(crate) index: LogIndex,
+    /// The stored time of the entry.
+    pub(crate) stored_ms: u64,
     /// Start of the section in the frame's body.
     pub(crate) at: u32,
-    /// Size of the section's header and of these events.
-    pub(crate) len: u32,
+    /// The whole section, also for a run.
+    pub(crate) stored: StoredSection,
     pub(crate) n_events: u32,
-    /// Size of the section's events before the run.
+    /// Uncompressed size of the section's events before the run.
     pub(crate) n_skipped_bytes: u32,
+    /// Uncompressed size of these events.
+    pub(crate) events_bytes: u32,
     /// The latest stored time of this section and the earlier sections of its topic in the segment.
     /// Stored times can step back, but this maximum cannot, so it allows a binary search.
     pub(crate) newest_stored_ms: u64,
@@ -44,25 +53,65 @@ impl SectionLocation {
     }
 
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
-        bytes.extend(self.first.get().to_le_bytes());
-        bytes.extend(self.position.get().to_le_bytes());
-        for number in [self.at, self.len, self.n_events, self.n_skipped_bytes] {
+        for number in [self.first.get(), self.position.get(), self.index.get(), self.stored_ms] {
             bytes.extend(number.to_le_bytes());
         }
-        bytes.extend(self.newest_stored_ms.to_le_bytes());
+        let Self { at, stored, n_events, n_skipped_bytes, events_bytes, .. } = *self;
+        for number in
+            [at, stored.n_bytes, stored.header_crc, n_events, n_skipped_bytes, events_bytes]
+        {
+            bytes.extend(number.to_le_bytes());
+        }
     }
 
-    pub(crate) fn take(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        Ok(Self {
-            first: Offset::new(reader.u64()?),
-            position: Position::new(reader.u64()?),
-            at: reader.u32()?,
-            len: reader.u32()?,
-            n_events: reader.u32()?,
-            n_skipped_bytes: reader.u32()?,
-            newest_stored_ms: reader.u64()?,
-        })
+    /// Reads all sections that one topic has in a segment.
+    pub(crate) fn take_all(
+        reader: &mut ByteReader,
+        n_sections: usize,
+    ) -> Result<Vec<Self>, Malformed> {
+        let mut sections = Vec::with_capacity(n_sections.min(reader.n_left() / SECTION_BYTES));
+        let mut newest_stored_ms = 0;
+        for _ in 0..n_sections {
+            let (first, position) = (Offset::new(reader.u64()?), Position::new(reader.u64()?));
+            let (index, stored_ms) = (LogIndex::new(reader.u64()?), reader.u64()?);
+            newest_stored_ms = stored_ms.max(newest_stored_ms);
+            sections.push(Self {
+                first,
+                position,
+                index,
+                stored_ms,
+                at: reader.u32()?,
+                stored: StoredSection { n_bytes: reader.u32()?, header_crc: reader.u32()? },
+                n_events: reader.u32()?,
+                n_skipped_bytes: reader.u32()?,
+                events_bytes: reader.u32()?,
+                newest_stored_ms,
+            });
+        }
+        Ok(sections)
     }
+}
+
+/// The section of a topic that contains the offset, and later sections, up to `max_bytes` without compression.
+pub(crate) fn sections_from(
+    sections: &[SectionLocation],
+    from: Offset,
+    max_bytes: usize,
+) -> Vec<SectionLocation> {
+    let start = sections.partition_point(|section| section.end() <= from);
+    let mut n_bytes = 0;
+    let within = sections.iter().skip(start).take_while(|section| {
+        let is_first = n_bytes == 0;
+        n_bytes += RECORDS_HEADER_BYTES + section.events_bytes as usize;
+        is_first || n_bytes <= max_bytes
+    });
+    within.copied().collect()
+}
+
+/// The first offset of the first section of a topic that was stored at `since_ms` or later.
+pub(crate) fn first_stored_since(sections: &[SectionLocation], since_ms: u64) -> Option<Offset> {
+    let idx = sections.partition_point(|section| section.newest_stored_ms < since_ms);
+    sections.get(idx).map(|section| section.first)
 }
 
 /// All accepted sections of one segment.
@@ -82,36 +131,6 @@ impl SectionIndex {
         sections.push(section);
     }
 
-    /// The section that contains the offset, and later sections, up to `max_bytes`.
-    pub(crate) fn from(
-        &self,
-        topic: TopicId,
-        from: Offset,
-        max_bytes: usize,
-    ) -> Vec<SectionLocation> {
-        let sections = self.by_topic.get(&topic).map(Vec::as_slice).unwrap_or_default();
-        let start = sections.partition_point(|section| section.end() <= from);
-        let mut n_bytes = 0;
-        let within = sections.iter().skip(start).take_while(|section| {
-            let is_first = n_bytes == 0;
-            n_bytes += section.len as usize;
-            is_first || n_bytes <= max_bytes
-        });
-        within.copied().collect()
-    }
-
-    /// The first offset of the first section that was stored at `since_ms` or later.
-    pub(crate) fn first_stored_since(&self, topic: TopicId, since_ms: u64) -> Option<Offset> {
-        let sections = self.by_topic.get(&topic)?;
-        let idx = sections.partition_point(|section| section.newest_stored_ms < since_ms);
-        sections.get(idx).map(|section| section.first)
-    }
-
-    pub(crate) fn memory_bytes(&self) -> usize {
-        let n_sections: usize = self.by_topic.values().map(Vec::len).sum();
-        n_sections * SECTION_BYTES + self.by_topic.len() * 64
-    }
-
     /// Appends the encoded index, which [`SectionIndex::take`] reads.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         let length = |n: usize| u32::try_from(n).expect("a segment has far fewer sections");
@@ -128,11 +147,7 @@ impl SectionIndex {
         for _ in 0..reader.u32()? {
             let topic = TopicId::new(reader.u32()?);
             let n_sections = reader.u32()? as usize;
-            let mut sections = Vec::with_capacity(n_sections.min(reader.n_left() / SECTION_BYTES));
-            for _ in 0..n_sections {
-                sections.push(SectionLocation::take(reader)?);
-            }
-            by_topic.insert(topic, sections);
+            by_topic.insert(topic, SectionLocation::take_all(reader, n_sections)?);
         }
         Ok(Self { by_topic })
     }

@@ -116,7 +116,7 @@ impl Model {
         self.applied = entry.index;
         if entry.kind == 0 {
             for section in EntryData::parse(entry.data.clone()).unwrap().sections {
-                let records = Records::parse(section.body.clone()).unwrap();
+                let records = Records::parse(section.body).unwrap();
                 let ids = self.ids.entry(records.topic).or_default();
                 let offset_range = OffsetRange {
                     topic: records.topic,
@@ -124,10 +124,16 @@ impl Model {
                     n_events: records.n_events,
                 };
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
-                let (at, records) = (section.at, section.body);
+                let (at, stored) = (section.at, records.stored());
                 self.places.insert((offset_range.topic, offset_range.first), (entry.index, at));
-                let accepted =
-                    Accepted { offset_range, index: entry.index, at, n_skipped_bytes: 0, records };
+                let accepted = Accepted {
+                    offset_range,
+                    index: entry.index,
+                    at,
+                    n_skipped_bytes: 0,
+                    stored,
+                    records,
+                };
                 log.accepted(&accepted, stored_ms(&entry.data));
             }
         }

@@ -35,7 +35,7 @@ impl Reader {
                 return Err(damaged(segment.first, "invalid header"));
             }
             if self.shared.events().index.open_sections(number).is_none() {
-                self.load(&segment)?;
+                self.verify_index(&segment)?;
             }
         }
         let mut at = from;

@@ -21,6 +21,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{
     ENTRY_HEADER_BYTES, EntryBuilder, SECTION_HEADER_BYTES, SectionKind,
 };
+use tidings_types::layout::records::records_bytes;
 use tidings_types::limits::{
     ENTRIES_IN_FLIGHT, ENTRIES_IN_FLIGHT_MAX, ENTRY_BYTES_MAX, OUTCOMES_DELAY_MAX,
     PIPELINE_INTERVAL, SHARD_OUTCOMES_BYTES_MAX,
@@ -58,6 +59,8 @@ struct Queued {
 #[derive(Debug)]
 pub(crate) struct SealedEntry {
     pub(crate) entry: EntryBuilder,
+    /// The size with which it counts towards the limits.
+    pub(crate) n_bytes: usize,
     pub(crate) recipients: Vec<ReplyTo>,
 }
 
@@ -192,14 +195,16 @@ impl ProposalQueue {
             n_sections += 1;
         }
         assert!(0 < n_sections, "a section that was admitted fits into an entry");
-        let mut entry = EntryBuilder::with_capacity(n_bytes);
+        let sections = self.queue.iter().take(n_sections).map(|queued| &queued.proposal.body);
+        let stored_bytes: usize = sections.map(|body| SECTION_HEADER_BYTES + body.len()).sum();
+        let mut entry = EntryBuilder::with_capacity(ENTRY_HEADER_BYTES + stored_bytes);
         let mut recipients = Vec::with_capacity(n_sections);
         for queued in self.queue.drain(..n_sections) {
             self.queue_bytes -= section_bytes(&queued.proposal);
             entry.push(queued.proposal.kind, &queued.proposal.body);
             recipients.push(queued.reply_to);
         }
-        Some(SealedEntry { entry, recipients })
+        Some(SealedEntry { entry, n_bytes, recipients })
     }
 
     /// The entry is in the leader's log.
@@ -234,8 +239,10 @@ impl ProposalQueue {
     }
 }
 
-fn section_bytes(proposal: &Proposal) -> usize {
-    SECTION_HEADER_BYTES + proposal.body.len()
+/// A batch counts with its uncompressed size. The dispatcher limits its transactions in the same way.
+fn section_bytes(Proposal { kind, body, .. }: &Proposal) -> usize {
+    let is_batch = *kind == SectionKind::Records;
+    SECTION_HEADER_BYTES + if is_batch { records_bytes(body) } else { body.len() }
 }
 
 fn is_dead_letter(proposal: &Proposal) -> bool {
@@ -309,7 +316,7 @@ mod tests {
     fn append(proposals: &mut ProposalQueue, index: u64) -> Vec<ReplyTo> {
         let sealed = proposals.seal(NOW).expect("an entry is ready");
         let position = (LogIndex::new(index), Term::new(1));
-        proposals.appended(position, sealed.entry.n_bytes(), sealed.recipients.clone());
+        proposals.appended(position, sealed.n_bytes, sealed.recipients.clone());
         sealed.recipients
     }
 

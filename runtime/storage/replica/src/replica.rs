@@ -430,7 +430,6 @@ impl Replica {
         let mut has_proposed = false;
         while let Some(sealed) = self.proposals.seal(now.mono) {
             let data = sealed.entry.finish(self.node, self.clock.read_ms(now), now.wall_ms);
-            let n_bytes = data.len();
             let Some(position) = self.consensus.propose(data) else {
                 // Leadership is being transferred.
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
@@ -438,7 +437,7 @@ impl Replica {
                 self.proposed_shares = None;
                 break;
             };
-            self.proposals.appended(position, n_bytes, sealed.recipients);
+            self.proposals.appended(position, sealed.n_bytes, sealed.recipients);
             has_proposed = true;
         }
         has_proposed

@@ -126,12 +126,12 @@ fn apply_records(
     body: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    let Ok(records) = Records::parse(body.clone()) else {
+    let Ok(records) = Records::parse(body) else {
         return Err(Refused::Malformed);
     };
     let (producer, sequence) = (records.producer, records.sequence);
     if producer == ProducerId::NONE {
-        return accept_records(state, at, &records, body, effects).map(|_| ());
+        return accept_records(state, at, &records, effects).map(|_| ());
     }
     let answer = match state.producers.check(producer, sequence, state.ts_ms) {
         SequenceCheck::Known(answer) => answer.and_then(|offsets| {
@@ -140,7 +140,7 @@ fn apply_records(
         }),
         SequenceCheck::Next => {
             let room = state.disk_shares.check_topic(records.topic, false);
-            let answer = room.and_then(|()| accept_records(state, at, &records, body, effects));
+            let answer = room.and_then(|()| accept_records(state, at, &records, effects));
             let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
             state.producers.record((producer, sequence), kept, state.ts_ms);
             answer
@@ -162,14 +162,13 @@ fn accept_records(
     state: &mut StateMachine,
     at: u32,
     records: &Records,
-    section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<(OffsetRange, Vec<Duplicate>), Refused> {
     if records.is_scheduled() {
         return Err(Refused::Malformed);
     }
     check_topic_records(state, records)?;
-    Ok(append_records(state, at, (records, None), section, effects))
+    Ok(append_records(state, at, (records, None), effects))
 }
 
 /// Appends a section to its topic without its duplicates, after [`check_topic_records`].
@@ -177,26 +176,32 @@ fn append_records(
     state: &mut StateMachine,
     at: u32,
     (records, emitter): (&Records, Option<GroupId>),
-    section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> (OffsetRange, Vec<Duplicate>) {
     let (topic, first) = (records.topic, state.topics.end(records.topic));
     let duplicates = admit_ids(state, (records, emitter), first);
-    let (mut all, mut n_bytes) = (OffsetRange { topic, first, n_events: 0 }, 0);
-    for Run { n_skipped_bytes, n_events, section } in runs(records, section, &duplicates) {
+    let (index, stored) = (state.applied, records.stored());
+    let (mut all, mut uncompressed_bytes) = (OffsetRange { topic, first, n_events: 0 }, 0);
+    for Run { n_skipped_bytes, records } in runs(records, &duplicates) {
+        let n_events = records.n_events;
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
         all.n_events += n_events;
-        n_bytes += section.len();
+        uncompressed_bytes += records.n_bytes();
         if records.has_requests() {
-            let run = Records::parse(section.clone()).expect("it is part of a valid section");
-            state.open_requests(&run, offset_range.first);
+            state.open_requests(&records, offset_range.first);
         }
-        let index = state.applied;
-        let accepted = Accepted { offset_range, index, at, n_skipped_bytes, records: section };
+        let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
         effects.push(Effect::Accepted(accepted));
     }
     if 0 < all.n_events {
-        state.topics.assign_offsets(topic, (all.n_events, n_bytes), state.ts_ms);
+        // The share of the duplicates in the stored bytes is garbage.
+        let n_bytes = uncompressed_bytes * records.stored_bytes() / records.n_bytes();
+        state.topics.assign_offsets(
+            topic,
+            all.n_events,
+            (n_bytes, uncompressed_bytes),
+            state.ts_ms,
+        );
     }
     (all, duplicates)
 }
@@ -222,17 +227,19 @@ fn emit_records(
     state: &mut StateMachine,
     at: u32,
     (records, group): (&Records, GroupId),
-    section: Bytes,
     effects: &mut Vec<Effect>,
 ) {
     if let Some((offset, json)) = reply::parse(records) {
         return state.set_answer(group, (records.topic, offset), Answer::Replied(json));
     }
     let duplicates = if records.is_scheduled() {
-        scheduled::add_without_duplicates(state, (records, Some(group)), section, effects)
+        scheduled::add_without_duplicates(state, (records, Some(group)), effects)
     } else {
-        append_records(state, at, (records, Some(group)), section, effects).1
+        append_records(state, at, (records, Some(group)), effects).1
     };
+    if duplicates.is_empty() {
+        return; // The events need not be decompressed.
+    }
     let (topic, mut events) = (records.topic, (0..).zip(records.events().flatten()));
     let dropped = duplicates.iter().filter_map(|it| events.find(|(idx, _)| *idx == it.idx));
     effects.extend(dropped.map(|(_, event)| Effect::DuplicateEmitted { group, topic, event }));
@@ -318,7 +325,7 @@ fn apply_transaction(
         effects.push(Effect::OutcomeRefused { group, topic, offset, why });
         return Ok(());
     }
-    accept_emitted(state, at, (&emitted, group), transaction.emitted, effects);
+    accept_emitted(state, at, (&emitted, group), effects);
     let found = group_mut(&mut state.groups, group).expect("just checked");
     found.settle(topic, offset..offset.next(), &mut state.quota);
     effects.push(settled(group, topic, offset, false));
@@ -339,15 +346,13 @@ fn accept_emitted(
     state: &mut StateMachine,
     at: u32,
     (emitted, group): (&[Records], GroupId),
-    sections: Vec<Bytes>,
     effects: &mut Vec<Effect>,
 ) {
     let mut at = at + TRANSACTION_HEADER_BYTES;
-    for (records, section) in emitted.iter().zip(sections) {
+    for records in emitted {
         at += EMITTED_HEADER_BYTES;
-        let n_bytes = section.len() as u32;
-        emit_records(state, at, (records, group), section, effects);
-        at += n_bytes;
+        emit_records(state, at, (records, group), effects);
+        at += records.stored_bytes() as u32;
     }
 }
 
@@ -422,11 +427,11 @@ fn apply_reaction(
     let reply = apply_dead_letter(state, dead_letter, false, effects)?;
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
         for (at, section) in sections {
-            if let Ok(records) = Records::parse(section.clone())
+            if let Ok(records) = Records::parse(section)
                 && check_topic_records(state, &records).is_ok()
                 && state.schedule.check_room(&records, true).is_ok()
             {
-                emit_records(state, at, (&records, group), section, effects);
+                emit_records(state, at, (&records, group), effects);
             }
         }
     }

@@ -235,7 +235,7 @@ mod slow {
     fn cursor_bears_a_million_gaps() {
         const N_GAPS: u64 = 1_000_000;
         let mut state = with_events(1);
-        state.topics.assign_offsets(TOPIC, (200 * N_GAPS as u32 - 1, 99), state.ts_ms);
+        state.topics.assign_offsets(TOPIC, 200 * N_GAPS as u32 - 1, (99, 99), state.ts_ms);
         let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
         for first in (0..N_GAPS).step_by(50_000) {
             let ranges = (first..first + 50_000).map(range).collect();

@@ -32,7 +32,7 @@ const ANSWER_BYTES: usize = 24;
 /// The end of a topic at a purge point.
 const END_BYTES: usize = 20;
 /// A span of a topic.
-const SPAN_BYTES: usize = 32;
+const SPAN_BYTES: usize = 40;
 /// Upper bound of a record's numbers and lengths.
 const FIELDS_BYTES: usize = 64;
 /// An event that was read and is not settled: its gap in the cursor, and its failed attempts.
@@ -165,7 +165,7 @@ mod tests {
     use crate::support_test::filters;
 
     fn add_event(state: &mut StateMachine) {
-        state.topics.assign_offsets(TopicId::new(1), (1, 99), state.ts_ms);
+        state.topics.assign_offsets(TopicId::new(1), 1, (99, 99), state.ts_ms);
     }
 
     fn sample() -> StateMachine {

@@ -23,7 +23,7 @@ fn decide(state: &mut StateMachine, spare_mib: u64) -> bool {
 fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
     let mut state = StateMachine::new();
     create_group(&mut state, "group", &names("topic", 2)).unwrap();
-    state.topics.assign_offsets(TOPIC, (1, 40 << 20), state.ts_ms);
+    state.topics.assign_offsets(TOPIC, 1, (40 << 20, 40 << 20), state.ts_ms);
     let publish = |state: &mut StateMachine, topic, sequence| {
         let section = records(topic, 1, ProducerId::new([1; 16]), Sequence::new(sequence));
         let Some(Effect::BatchReply(reply)) = apply(state, SectionKind::Records, &section).pop()

@@ -107,7 +107,9 @@ fn refused_transaction_changes_nothing_and_harms_no_other() {
     assert_eq!(is_acked, [true, false, false, true]);
     let Some(Effect::Accepted(accepted)) = effects.first() else { panic!("{effects:?}") };
     let start = accepted.at as usize - ENTRY_HEADER_BYTES - SECTION_HEADER_BYTES;
-    assert_eq!((accepted.offset_range.first.get(), &body[start..]), (5, &accepted.records[..]));
+    let mut section = Vec::new();
+    accepted.records.encode(&mut section);
+    assert_eq!((accepted.offset_range.first.get(), &body[start..]), (5, &section[..]));
     let put = StoreWrite::Put { table: Table::State(GROUP), key: "c".into(), value: row(&[]) };
     assert_eq!(writes(effects), [put]);
     assert_eq!(totals(&state), Some(StateTotals { n_keys: 2, n_bytes: 14, n_timers: 0 }));

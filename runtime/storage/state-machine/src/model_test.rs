@@ -812,7 +812,9 @@ fn compare_doctored(
         for effect in &effects {
             if let Effect::Accepted(accepted) = effect {
                 let at = (accepted.at + accepted.n_skipped_bytes) as usize + RECORDS_HEADER_BYTES;
-                assert!(data[at..].starts_with(&accepted.records[RECORDS_HEADER_BYTES..]));
+                let mut run = Vec::new();
+                accepted.records.encode(&mut run);
+                assert!(data[at..].starts_with(&run[RECORDS_HEADER_BYTES..]));
             }
             report(effect);
         }

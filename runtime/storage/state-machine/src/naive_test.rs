@@ -315,9 +315,10 @@ impl Model {
             let (_, n_skipped_bytes, first, _) = run[0];
             let n_events = run.len() as u32;
             let offset_range = OffsetRange { topic, first: Offset::new(first), n_events };
-            let (index, records) = (self.index, part_of(records, run.iter().map(|it| &it.3)));
-            n_bytes += records.len() as u64;
-            let accepted = Accepted { offset_range, index, at, n_skipped_bytes, records };
+            let (index, stored) = (self.index, records.stored());
+            let records = Records::parse(part_of(records, run.iter().map(|it| &it.3))).unwrap();
+            n_bytes += records.n_bytes() as u64;
+            let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
             self.effects.push(Effect::Accepted(accepted));
         }
         if first < end {
@@ -347,7 +348,8 @@ impl Model {
             index,
             at,
             n_skipped_bytes: 0,
-            records: section,
+            stored: records.stored(),
+            records,
         }));
         Ok((offset_range, Vec::new()))
     }
@@ -1230,6 +1232,7 @@ impl Model {
     pub(super) fn compare_views(&self, state: &StateMachine) {
         assert_eq!((state.applied(), state.ts_ms()), (self.index, self.ts_ms));
         let topics = (1..).map(TopicId::new).zip(&self.topics);
+        let bytes_of = |id| self.sections.iter().filter(|it| it.0 == id).map(|it| it.2).sum();
         let topics: Vec<_> = topics
             .filter(|(id, _)| !self.removed_topics.contains(id))
             .map(|(id, (name, end))| TopicView {
@@ -1238,7 +1241,8 @@ impl Model {
                 start: Offset::new(self.topic_starts.get(&id).copied().unwrap_or(0)),
                 end: Offset::new(*end),
                 n_events: end - self.topic_starts.get(&id).copied().unwrap_or(0),
-                n_bytes: self.sections.iter().filter(|it| it.0 == id).map(|it| it.2).sum(),
+                n_bytes: bytes_of(id),
+                uncompressed_bytes: bytes_of(id),
                 retention: self.retention.get(&id).copied().unwrap_or_default(),
             })
             .collect();

@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::OffsetRange;
@@ -208,15 +207,14 @@ fn is_in_window(stored_ms: u64, now_ms: u64) -> bool {
 pub(crate) struct Run {
     /// Size of the section's events before the run.
     pub(crate) n_skipped_bytes: u32,
-    pub(crate) n_events: u32,
     /// A section with only the run.
-    pub(crate) section: Bytes,
+    pub(crate) records: Records,
 }
 
-/// Splits a valid section, which is `records` before it was parsed, at its duplicates.
-pub(crate) fn runs(records: &Records, section: Bytes, duplicates: &[Duplicate]) -> Vec<Run> {
+/// Splits a valid section at its duplicates.
+pub(crate) fn runs(records: &Records, duplicates: &[Duplicate]) -> Vec<Run> {
     if duplicates.is_empty() {
-        return vec![Run { n_skipped_bytes: 0, n_events: records.n_events, section }];
+        return vec![Run { n_skipped_bytes: 0, records: records.clone() }];
     }
     let mut sizes = records.events().flatten().map(|event| event.encoded_bytes());
     let (mut runs, mut first, mut at) = (Vec::new(), 0, 0);
@@ -225,7 +223,8 @@ pub(crate) fn runs(records: &Records, section: Bytes, duplicates: &[Duplicate]) 
         let n_bytes: usize = sizes.by_ref().take(n_events as usize).sum();
         if 0 < n_events {
             let section = records.run(at..at + n_bytes, n_events);
-            runs.push(Run { n_skipped_bytes: at as u32, n_events, section });
+            let records = Records::parse(section).expect("it is part of a valid section");
+            runs.push(Run { n_skipped_bytes: at as u32, records });
         }
         (first, at) = (end + 1, at + n_bytes + sizes.next().unwrap_or_default());
     }

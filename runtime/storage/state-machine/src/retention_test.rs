@@ -215,7 +215,7 @@ fn fired_timers_are_never_dropped() {
     state.topics.create(name.clone());
     state.topics.set_retention(TOPIC, TopicRetention { drops: true, ..TopicRetention::default() });
     create_group(&mut state, "group", &[name.to_string()]).unwrap();
-    state.topics.assign_offsets(TOPIC, (1, 99), state.ts_ms);
+    state.topics.assign_offsets(TOPIC, 1, (99, 99), state.ts_ms);
     assert_eq!(start_after(&mut state, 1_000), 0);
 }
 

@@ -103,7 +103,7 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
     let create = |state: &mut StateMachine, credential, number: u32| {
         let name = TopicName::new(format!("a.{credential}.{number}")).unwrap();
         run(state, credential, Command::CreateTopic { name })?;
-        state.topics.assign_offsets(state.topics.last_id(), (1, 10 << 20), state.ts_ms);
+        state.topics.assign_offsets(state.topics.last_id(), 1, (10 << 20, 10 << 20), state.ts_ms);
         Ok(())
     };
     (0..5).for_each(|number| create(&mut state, "noise", number).unwrap());

@@ -7,6 +7,8 @@
 //! Each accepted section adds a span. Beyond [`TOPIC_SPANS_MAX`], the two neighbours merge that have the
 //! smallest share of the topic's bytes and time. Retention deletes whole spans, so it keeps a few percent
 //! more than its limits ask for, and never less.
+//!
+//! Retention protects the disk, so bytes are counted as they are stored. The uncompressed size is only shown.
 
 use serde::{Deserialize, Serialize};
 use tidings_types::limits::TOPIC_SPANS_MAX;
@@ -19,6 +21,8 @@ pub(crate) struct Span {
     pub(crate) end: Offset,
     /// Bytes of all sections that the topic has ever had up to that offset.
     end_bytes: u64,
+    /// The size of its own sections without compression.
+    uncompressed_bytes: u64,
     /// Cluster time of its oldest section.
     oldest_ms: u64,
     /// Cluster time of its newest section.
@@ -54,6 +58,11 @@ impl Spans {
         self.end_bytes() - self.start_bytes
     }
 
+    /// Bytes of the retained sections without compression.
+    pub(crate) fn uncompressed_bytes(&self) -> u64 {
+        self.oldest_first.iter().map(|span| span.uncompressed_bytes).fold(0, u64::saturating_add)
+    }
+
     /// The number of spans that end at this offset or before it.
     pub(crate) fn n_before(&self, offset: Offset) -> usize {
         self.oldest_first.partition_point(|span| span.end <= offset)
@@ -65,9 +74,20 @@ impl Spans {
     }
 
     /// Adds a section that ends at `end`, at this cluster time.
-    pub(crate) fn push(&mut self, end: Offset, n_bytes: usize, now_ms: u64) {
+    pub(crate) fn push(
+        &mut self,
+        end: Offset,
+        (n_bytes, uncompressed_bytes): (usize, usize),
+        now_ms: u64,
+    ) {
         let end_bytes = self.end_bytes() + n_bytes as u64;
-        self.oldest_first.push(Span { end, end_bytes, oldest_ms: now_ms, newest_ms: now_ms });
+        self.oldest_first.push(Span {
+            end,
+            end_bytes,
+            uncompressed_bytes: uncompressed_bytes as u64,
+            oldest_ms: now_ms,
+            newest_ms: now_ms,
+        });
         if TOPIC_SPANS_MAX < self.oldest_first.len() {
             self.merge_smallest(now_ms);
         }
@@ -85,7 +105,9 @@ impl Spans {
         });
         let Some((idx, _)) = smallest else { return };
         let older = self.oldest_first.remove(idx);
-        self.oldest_first.get_mut(idx).expect("it was one of a pair").oldest_ms = older.oldest_ms;
+        let merged = self.oldest_first.get_mut(idx).expect("it was one of a pair");
+        merged.oldest_ms = older.oldest_ms;
+        merged.uncompressed_bytes += older.uncompressed_bytes;
     }
 
     /// Deletes the spans that end at this offset or before it.
@@ -117,8 +139,13 @@ impl Spans {
 
     /// Whether decoded spans cover exactly these events, and none is newer than this cluster time.
     pub(crate) fn is_sound(&self, start: Offset, end: Offset, now_ms: u64) -> bool {
-        let mut before =
-            Span { end: start, end_bytes: self.start_bytes, oldest_ms: 0, newest_ms: 0 };
+        let mut before = Span {
+            end: start,
+            end_bytes: self.start_bytes,
+            uncompressed_bytes: 0,
+            oldest_ms: 0,
+            newest_ms: 0,
+        };
         let are_ordered = self.oldest_first.iter().all(|&span| {
             let before = std::mem::replace(&mut before, span);
             before.end < span.end
@@ -140,10 +167,11 @@ mod tests {
         let quiet = (0..5_000).map(|number| (100, number * 1_000));
         let burst = (0..5_000).map(|number| (100_000, 5_000_000 + number));
         for (end, (n_bytes, now_ms)) in (1..).zip(quiet.chain(burst)) {
-            spans.push(Offset::new(end), n_bytes, now_ms);
+            spans.push(Offset::new(end), (n_bytes, 3 * n_bytes), now_ms);
         }
         assert!(spans.is_sound(Offset::ZERO, Offset::new(10_000), 5_005_000));
         assert_eq!(spans.n_bytes(), 5_000 * 100_100);
+        assert_eq!(spans.uncompressed_bytes(), 3 * spans.n_bytes());
         for (idx, span) in spans.list().iter().enumerate() {
             assert!(span.end_bytes - spans.bytes_before(idx) < spans.n_bytes() / 10, "{span:?}");
             assert!(span.newest_ms - span.oldest_ms < 5_005_000 / 10, "{span:?}");

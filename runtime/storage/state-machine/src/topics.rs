@@ -118,13 +118,14 @@ impl Topics {
     pub(crate) fn assign_offsets(
         &mut self,
         topic: TopicId,
-        (n_events, n_bytes): (u32, usize),
+        n_events: u32,
+        (n_bytes, uncompressed_bytes): (usize, usize),
         now_ms: u64,
     ) -> Option<OffsetRange> {
         let found = self.by_id.get_mut(&topic)?;
         let first = found.end;
         found.end = first.plus(n_events.into());
-        found.spans.push(found.end, n_bytes, now_ms);
+        found.spans.push(found.end, (n_bytes, uncompressed_bytes), now_ms);
         Some(OffsetRange { topic, first, n_events })
     }
 

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 use tidings_types::layout::key_transactions::RowWrite;
+use tidings_types::layout::row::row_bytes;
 
 /// The size of the keyed state of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateTotals {
     /// Keys with a state or a timer.
     pub n_keys: u64,
-    /// Bytes of these keys and their rows.
+    /// Bytes of these keys and their uncompressed rows.
     pub n_bytes: u64,
     /// Timers that are set, including expiries and timers whose handler has not succeeded yet.
     pub n_timers: u64,
@@ -22,7 +23,7 @@ impl StateTotals {
             [n_keys, n_keys * key.len() + n_bytes, n_timers]
         };
         let old = of_row(write.old_bytes as usize, write.old_timers.len());
-        let changes = of_row(write.row.len(), n_timers).into_iter().zip(old);
+        let changes = of_row(row_bytes(&write.row), n_timers).into_iter().zip(old);
         let totals = [&mut self.n_keys, &mut self.n_bytes, &mut self.n_timers];
         for (total, (added, removed)) in totals.into_iter().zip(changes) {
             *total = (*total + added as u64).saturating_sub(removed as u64);

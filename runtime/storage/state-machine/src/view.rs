@@ -36,8 +36,10 @@ pub struct TopicView {
     pub end: Offset,
     /// The offsets without the known gaps.
     pub n_events: u64,
-    /// Size of the retained events, with the headers of their sections.
+    /// Size of the retained events on disk, with the headers of their sections.
     pub n_bytes: u64,
+    /// The same without compression.
+    pub uncompressed_bytes: u64,
     pub retention: TopicRetention,
 }
 
@@ -413,5 +415,14 @@ fn retrying_events_of(
 fn topic_view(id: TopicId, topic: &Topic) -> TopicView {
     let &Topic { ref name, start, end, retention, ref spans, .. } = topic;
     let n_events = end.since(start).saturating_sub(topic.n_removed);
-    TopicView { id, name: name.clone(), start, end, n_events, n_bytes: spans.n_bytes(), retention }
+    TopicView {
+        id,
+        name: name.clone(),
+        start,
+        end,
+        n_events,
+        n_bytes: spans.n_bytes(),
+        uncompressed_bytes: spans.uncompressed_bytes(),
+        retention,
+    }
 }

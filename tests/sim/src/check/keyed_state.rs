@@ -272,7 +272,10 @@ impl KeyedState {
         }
         let counted = StateTotals {
             n_keys: stored.len() as u64,
-            n_bytes: stored.iter().map(|(key, row)| (key.len() + row.len()) as u64).sum(),
+            n_bytes: stored
+                .iter()
+                .map(|(key, row)| (key.len() + parse(row).n_bytes()) as u64)
+                .sum(),
             n_timers: timers.len() as u64,
         };
         if totals != Some(counted) {

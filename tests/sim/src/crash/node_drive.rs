@@ -234,6 +234,7 @@ impl<'a> Node<'a> {
             Output::Run(task @ Task::Replica(DiskTask::WriteCheckpoint { .. })) => {
                 self.checkpoint = Some(task)
             }
+            Output::Compress(job) => inputs.push(Input::Compressed(job.run())),
             Output::Run(task) => inputs.push(Input::TaskDone(self.run(task)?)),
             Output::Note(Note::Applied(effects)) => {
                 effects.iter().try_for_each(|effect| self.applied(effect))?;

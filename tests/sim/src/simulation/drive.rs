@@ -116,6 +116,10 @@ impl Simulation {
                     }
                 }
                 Output::Run(task) => self.run_task(at, task),
+                Output::Compress(job) => {
+                    let delay = self.rng.below(MS);
+                    self.schedule(at, delay, ProcessEvent::Compressed(job.run()));
+                }
                 Output::Published(batch) => self.batch_completed(at, batch),
                 Output::Reply { reply: Caller::Operator(request), result } => {
                     self.operator_reply(request, result);

@@ -7,7 +7,6 @@ use tidings_checker::history::HistoryEvent;
 use tidings_core::Note;
 use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
-use tidings_types::layout::records::Records;
 use tidings_types::offset::GroupEpoch;
 use tidings_types::store::{StoreWrite, Table};
 
@@ -101,15 +100,17 @@ impl Simulation {
     /// Checks and records the offsets of events that a node has accepted.
     fn accepted(&mut self, at: usize, accepted: &Accepted) {
         let node = self.id(at);
-        let Ok(records) = Records::parse(accepted.records.clone()) else {
-            return self.fail(format!("{node} accepted an invalid batch"));
-        };
+        let records = &accepted.records;
+        if let Err(malformed) = records.check() {
+            return self.fail(format!("{node} accepted an invalid batch: {malformed}"));
+        }
+        self.stats.compressed_sections += u64::from(records.is_compressed());
         self.check_permitted(records.topic);
         let contents = records.events().flatten().map(|event| payload::decode(event.payload()));
         let events: Vec<u64> = contents.map(|content| content.event).collect();
         let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
         let position = (accepted.index.get(), u64::from(accepted.at + accepted.n_skipped_bytes));
-        let hash = u64::from(crc32c::crc32c(&accepted.records)) << 32 ^ first ^ u64::from(topic);
+        let hash = u64::from(records.stored().header_crc) << 32 ^ first ^ u64::from(topic);
         self.trace.note(hash);
         let agrees = self.agreement.applied(node, position, hash);
         self.require(agrees);
@@ -117,7 +118,7 @@ impl Simulation {
         self.check_appended(accepted, &events);
         events.iter().for_each(|&event| self.stateful.model.store(event));
         self.check_stored_once(accepted.offset_range, &events);
-        self.events_appended(accepted, &records);
+        self.events_appended(accepted, records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
 

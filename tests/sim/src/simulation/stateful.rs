@@ -8,6 +8,7 @@ use tidings_types::id::GroupId;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::row::{Row, RowTimer, row_hash};
+use tidings_types::limits::COMPRESSED_BYTES_MIN;
 use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, StoreWrite, Table};
 use tidings_types::timer::FiredTimer;
@@ -62,9 +63,10 @@ pub(crate) fn result_without_handler(delivery: &Delivery) -> Option<DeliveryResu
     (fired.name == RowTimer::EXPIRY).then_some(DeliveryResult::Done)
 }
 
-/// A state is a count of events and a hash chain over them.
+/// A state is a count of events and a hash chain over them. Some states are large enough to be compressed.
 fn encode_state(count: u64, chain: u64) -> Bytes {
-    format!("[{count},{chain}]").into()
+    let padding = " ".repeat(if chain.is_multiple_of(8) { COMPRESSED_BYTES_MIN } else { 0 });
+    format!("[{count},{chain}]{padding}").into()
 }
 
 impl Simulation {
@@ -77,7 +79,8 @@ impl Simulation {
         let has_run =
             !is_skipped && *result != DeliveryResult::Ignored && !delivery.event.key().is_empty();
         let seen = delivery.row.as_deref().cloned().unwrap_or_default();
-        let left = if has_run { self.next_row(&delivery).encode() } else { seen.clone() };
+        let changed = has_run.then(|| self.next_row(&delivery).replacing(&row_of(&delivery)));
+        let left = changed.flatten().unwrap_or_else(|| seen.clone());
         if let Some(worker) = self.worker(at, key).filter(|_| left != seen) {
             worker.batches.change_row(left.clone());
         }

@@ -7,7 +7,7 @@ use tidings_core::retry::{RetryDecision, RetryPolicy, decide};
 use tidings_core::worker_batches::{BatchId, BatchReport, Delivery, DeliveryResult, Recall};
 use tidings_core::{Input, member};
 use tidings_types::event::NewEvent;
-use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::RecordsBuilder;
@@ -255,7 +255,8 @@ impl Simulation {
         let (event, key) = (self.calls.event(), self.rng.below(self.plan.n_keys));
         let topic = topic_id(self.plan.n_topics - 1);
         let (id, key_text) = (format!("event-{event}"), key_text(key));
-        let content = payload::encode(event, key, self.rng.below(100) as usize);
+        let n_filler_max = if event.is_multiple_of(4) { 1_000 } else { 100 };
+        let content = payload::encode(event, key, self.rng.below(n_filler_max) as usize);
         let mut builder = RecordsBuilder::with_capacity(0);
         builder.push(&NewEvent {
             id: &id,
@@ -270,7 +271,7 @@ impl Simulation {
         }
         // The event gets no result of its own: it is committed with the ack, or published later.
         self.record_unanswered((event, key), topic);
-        let section = builder.finish(TopicId::new(topic), ProducerId::NONE, Sequence::new(0));
+        let section = builder.finish_compressed(TopicId::new(topic));
         (event, section)
     }
 

@@ -13,7 +13,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::byte_reader::{ByteReader, Malformed};
-use super::row::{Row, RowTimer, put_timers, read_timers, timers_bytes};
+use super::records::records_bytes;
+use super::row::{Row, RowTimer, put_timers, read_timers, row_bytes, timers_bytes};
 use crate::id::{GroupId, TopicId};
 use crate::offset::{GroupEpoch, Offset};
 
@@ -46,7 +47,7 @@ pub struct KeyTransaction {
 /// The replacement of a row. It describes the old row, because the state machine cannot read rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowWrite {
-    /// Size of the old row; 0 if there was none.
+    /// Uncompressed size of the old row; 0 if there was none.
     pub old_bytes: u32,
     pub old_timers: Vec<RowTimer>,
     /// The encoded new [`Row`]. No bytes delete the row.
@@ -59,9 +60,9 @@ impl RowWrite {
     /// # Errors
     /// If one of the rows is malformed.
     pub fn new(old: &Bytes, row: Bytes) -> Result<Self, Malformed> {
-        Row::parse(row.clone())?;
-        let old_timers = Row::parse(old.clone())?.timers;
-        let old_bytes = u32::try_from(old.len()).expect("a parsed row is small");
+        Row::timers_in(row.clone())?;
+        let old_timers = Row::timers_in(old.clone())?;
+        let old_bytes = u32::try_from(row_bytes(old)).expect("a parsed row is small");
         Ok(Self { old_bytes, old_timers, row })
     }
 }
@@ -71,14 +72,24 @@ impl KeyTransaction {
     pub fn growth_bytes(&self) -> u64 {
         let with_key = |n_bytes: usize| if n_bytes == 0 { 0 } else { self.key.len() + n_bytes };
         self.write.as_ref().map_or(0, |write| {
-            with_key(write.row.len()).saturating_sub(with_key(write.old_bytes as usize)) as u64
+            with_key(row_bytes(&write.row)).saturating_sub(with_key(write.old_bytes as usize))
+                as u64
         })
     }
 
     /// Its size in a section. The emitted events are its last bytes.
     pub fn encoded_bytes(&self) -> usize {
-        let of_write = |write: &RowWrite| 8 + timers_bytes(&write.old_timers) + write.row.len();
-        let of_emitted = |section: &Bytes| EMITTED_HEADER_BYTES + section.len();
+        self.size_with(<[u8]>::len, <[u8]>::len)
+    }
+
+    /// The size that it would have without compression.
+    pub fn uncompressed_bytes(&self) -> usize {
+        self.size_with(row_bytes, records_bytes)
+    }
+
+    fn size_with(&self, of_row: fn(&[u8]) -> usize, of_records: fn(&[u8]) -> usize) -> usize {
+        let of_write = |write: &RowWrite| 8 + timers_bytes(&write.old_timers) + of_row(&write.row);
+        let of_emitted = |section: &Bytes| EMITTED_HEADER_BYTES + of_records(section);
         7 + self.key.len()
             + 12 * self.events.len()
             + self.write.as_ref().map_or(0, of_write)
@@ -118,7 +129,7 @@ impl KeyTransaction {
         let write = match reader.u8()? {
             0 => None,
             1 => {
-                let (old_bytes, old_timers) = (reader.u32()?, read_timers(reader)?);
+                let (old_bytes, old_timers) = (reader.u32()?, read_timers(reader.u8()?, reader)?);
                 Some(RowWrite { old_bytes, old_timers, row: reader.length_prefixed()? })
             }
             _ => return Err(reader.malformed("flag is neither 0 nor 1")),

@@ -3,7 +3,7 @@
 //! ```text
 //!    0 topic u32      4 count u32     8 producer 16 B
 //!   24 sequence u64  32 codec u8     33 flags u8      34 0 u16
-//!   36 crc32c u32 over the events
+//!   36 crc32c u32 over the uncompressed events
 //!   40 events, each:
 //!        len u32 (of the rest) · key hash u64 · time u64 · id len u8 · type len u8
 //!        key len u16 · headers len u16 · duplicate check u8 · 0 u8
@@ -12,22 +12,33 @@
 //!
 //! The crc is computed when a batch is encoded and checked by every reader. The crc of a frame
 //! protects only one disk; this crc protects the events end to end.
+//!
+//! With codec 1, the events are one compressed block. They are decompressed when somebody first asks for them, so a
+//! replica that only stores a section never pays for that.
 
 use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::byte_reader::{ByteReader, Malformed};
+use super::compression::{Compressed, compress};
 use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
 use crate::event::NewEvent;
 use crate::id::{ProducerId, Sequence, TopicId};
 use crate::key::key_hash;
+use crate::limits::{COMPRESSED_BYTES_MIN, SECTION_BYTES_MAX};
 
 /// Size of the section header.
 pub const RECORDS_HEADER_BYTES: usize = 40;
+const EVENTS_BYTES_MAX: usize = SECTION_BYTES_MAX - RECORDS_HEADER_BYTES;
+/// Position of the codec in the header.
+const CODEC_AT: usize = 32;
+const CODEC_NONE: u8 = 0;
+const CODEC_LZ4: u8 = 1;
 /// Position of the [`DuplicateCheck`] in an event.
 const DUPLICATE_CHECK_AT: usize = EVENT_FIXED_BYTES - 2;
 /// Flag: some events have a [`DuplicateCheck`]. Without it, the state machine reads only the header.
@@ -39,6 +50,8 @@ pub const FLAG_SCHEDULED: u8 = 2;
 pub const FLAG_REQUESTS: u8 = 4;
 /// Flag: the section is a [reply](super::reply), and nothing is appended to its topic.
 pub const FLAG_REPLY: u8 = 8;
+/// Sections with these flags are never compressed: every replica copies their events into its store or its state.
+const UNCOMPRESSED_FLAGS: u8 = FLAG_SCHEDULED | FLAG_REPLY;
 
 /// Begins a reply address. A name of this length exceeds `HEADERS_BYTES_MAX`, so no header can forge an address.
 pub(super) const REPLY_ADDRESS_MARK: [u8; 2] = (u16::MAX - 1).to_le_bytes();
@@ -138,12 +151,39 @@ impl RecordsBuilder {
         header.put_u32_le(self.n_events);
         header.put_slice(&producer.get());
         header.put_u64_le(sequence.get());
-        header.put_u8(0);
+        header.put_u8(CODEC_NONE);
         header.put_u8(self.flags);
         header.put_u16_le(0);
         header.put_u32_le(crc);
         self.bytes.freeze()
     }
+
+    /// Completes a section without a producer, and compresses it if that pays. This takes about 2 ms for each MiB, so it
+    /// must not run on the PubSub thread of a node.
+    pub fn finish_compressed(self, topic: TopicId) -> Bytes {
+        let may_compress = self.flags & UNCOMPRESSED_FLAGS == 0
+            && (COMPRESSED_BYTES_MIN..=SECTION_BYTES_MAX).contains(&self.n_bytes());
+        let section = self.finish(topic, ProducerId::NONE, Sequence::new(0));
+        let (header, events) = section.split_at(RECORDS_HEADER_BYTES);
+        let Some(mut compressed) = may_compress.then(|| compress(header, events)).flatten() else {
+            return section;
+        };
+        *compressed.get_mut(CODEC_AT).expect("it begins with the header") = CODEC_LZ4;
+        compressed.into()
+    }
+}
+
+/// [`Records::n_bytes`] of an encoded section, without parsing it. A malformed section counts with its length.
+pub fn records_bytes(section: &[u8]) -> usize {
+    let is_compressed = section.get(CODEC_AT) == Some(&CODEC_LZ4);
+    let body = section.get(RECORDS_HEADER_BYTES..).filter(|_| is_compressed);
+    let compressed = body.and_then(|body| Compressed::parse(body, EVENTS_BYTES_MAX).ok());
+    compressed.map_or(section.len(), |it| RECORDS_HEADER_BYTES + it.uncompressed_bytes)
+}
+
+/// The uncompressed size of the sections that a handler has emitted.
+pub fn emitted_bytes(sections: &[Bytes]) -> usize {
+    sections.iter().map(|section| records_bytes(section)).sum()
 }
 
 /// Gives a batch another producer and sequence. Only for a batch that is certainly not in the log,
@@ -156,8 +196,17 @@ pub fn renumber(section: Bytes, producer: ProducerId, sequence: Sequence) -> Byt
     bytes.freeze()
 }
 
-/// A parsed records section.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Describes a section in the log, so that it can be read and verified without the rest of its entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredSection {
+    /// See [`Records::stored_bytes`].
+    pub n_bytes: u32,
+    /// The crc of the fields in its header, which include the crc of its events.
+    pub header_crc: u32,
+}
+
+/// A parsed records section. Its clones share the decompressed events. The codec does not affect equality.
+#[derive(Clone, Debug)]
 pub struct Records {
     pub topic: TopicId,
     pub n_events: u32,
@@ -167,8 +216,25 @@ pub struct Records {
     /// A combination of the `FLAG_` constants.
     pub flags: u8,
     crc: u32,
-    events: Bytes,
+    /// The events as they are stored.
+    body: Bytes,
+    /// `None` unless the body is compressed.
+    decompressed: Option<Arc<Decompressed>>,
 }
+
+#[derive(Debug)]
+struct Decompressed {
+    n_bytes: usize,
+    events: OnceLock<Result<Bytes, Malformed>>,
+}
+
+impl PartialEq for Records {
+    fn eq(&self, other: &Self) -> bool {
+        self.header() == other.header() && self.uncompressed() == other.uncompressed()
+    }
+}
+
+impl Eq for Records {}
 
 impl Records {
     /// Parses the header. The events are only checked by [`Records::check`].
@@ -178,13 +244,42 @@ impl Records {
         let n_events = reader.u32()?;
         let producer = ProducerId::new(reader.array()?);
         let sequence = Sequence::new(reader.u64()?);
-        if reader.u8()? != 0 {
-            return Err(reader.malformed("unknown codec"));
-        }
-        let flags = reader.u8()?;
+        let (codec, flags) = (reader.u8()?, reader.u8()?);
         reader.u16()?;
-        let crc = reader.u32()?;
-        Ok(Self { topic, n_events, producer, sequence, flags, crc, events: reader.rest() })
+        let (crc, body) = (reader.u32()?, reader.rest());
+        let decompressed = match codec {
+            CODEC_NONE => None,
+            CODEC_LZ4 if flags & UNCOMPRESSED_FLAGS == 0 => {
+                let n_bytes = Compressed::parse(&body, EVENTS_BYTES_MAX)?.uncompressed_bytes;
+                Some(Arc::new(Decompressed { n_bytes, events: OnceLock::new() }))
+            }
+            _ => return Err(Malformed { what: "records section", why: "invalid codec" }),
+        };
+        Ok(Self { topic, n_events, producer, sequence, flags, crc, body, decompressed })
+    }
+
+    /// The encoded events. The first call decompresses them.
+    fn uncompressed(&self) -> Result<&Bytes, Malformed> {
+        let Some(decompressed) = &self.decompressed else { return Ok(&self.body) };
+        let decompress = || Compressed::parse(&self.body, EVENTS_BYTES_MAX)?.decompress();
+        decompressed.events.get_or_init(decompress).as_ref().map_err(|malformed| *malformed)
+    }
+
+    /// The header of the uncompressed section.
+    fn header(&self) -> [u8; RECORDS_HEADER_BYTES] {
+        let mut header = [0; RECORDS_HEADER_BYTES];
+        let mut rest = header.as_mut_slice();
+        rest.put_u32_le(self.topic.get());
+        rest.put_u32_le(self.n_events);
+        rest.put_slice(&self.producer.get());
+        rest.put_u64_le(self.sequence.get());
+        rest.put_slice(&[CODEC_NONE, self.flags, 0, 0]);
+        rest.put_u32_le(self.crc);
+        header
+    }
+
+    pub const fn is_compressed(&self) -> bool {
+        self.decompressed.is_some()
     }
 
     /// Whether its events are appended to the topic later.
@@ -210,12 +305,13 @@ impl Records {
     /// Checks the crc, the number of events and the layout of each event.
     pub fn check(&self) -> Result<(), Malformed> {
         let malformed = |why| Malformed { what: "records section", why };
-        if crc32c::crc32c(&self.events) != self.crc {
+        let mut rest: &[u8] = self.uncompressed()?;
+        if crc32c::crc32c(rest) != self.crc {
             return Err(malformed("crc does not match"));
         }
         let mut n_events = 0;
-        for event in self.events() {
-            event?;
+        while !rest.is_empty() {
+            rest.advance(EVENT_FIXED_BYTES + EventHead::parse(rest)?.body_bytes);
             n_events += 1;
         }
         if n_events == self.n_events {
@@ -227,77 +323,149 @@ impl Records {
 
     /// Iterates over the events without copying them. Stops after the first malformed event.
     pub fn events(&self) -> Events {
-        Events { reader: ByteReader::new("event", self.events.clone()), has_failed: false }
+        Events { rest: self.uncompressed().cloned() }
     }
 
     /// The events with their checks. Stops at the first malformed event.
     pub fn events_with_checks(&self) -> impl Iterator<Item = (Event, DuplicateCheck)> {
-        let mut at = 0;
+        let (events, mut at) = (self.uncompressed().cloned().unwrap_or_default(), 0);
         self.events().flatten().map(move |event| {
-            let number = self.events.get(at + DUPLICATE_CHECK_AT).copied().unwrap_or_default();
+            let number = events.get(at + DUPLICATE_CHECK_AT).copied().unwrap_or_default();
             at += event.encoded_bytes();
             (event, DuplicateCheck::from_number(number))
         })
     }
 
-    /// A new section with a run of `n_events` consecutive events. `bytes` counts from the first event
+    /// A new, uncompressed section with a run of `n_events` consecutive events. `bytes` counts from the first event
     /// of this section.
     ///
     /// # Panics
-    /// If `bytes` exceeds [`Records::events_bytes`].
+    /// If `bytes` exceeds [`Records::events_bytes`], or the section does not decompress.
     pub fn run(&self, bytes: Range<usize>, n_events: u32) -> Bytes {
         let mut run = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + bytes.len());
-        run.bytes.put_slice(self.events.get(bytes).expect("the run is part of the section"));
+        let events = self.uncompressed().ok().and_then(|events| events.get(bytes));
+        run.bytes.put_slice(events.expect("the run is part of the section"));
         (run.n_events, run.flags) = (n_events, self.flags);
         run.finish(self.topic, self.producer, self.sequence)
     }
 
-    /// A copy that does not keep the rest of its log entry in memory.
+    /// An uncompressed copy that does not keep the rest of its log entry in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
-        Self { events: Bytes::copy_from_slice(&self.events), ..*self }
+        let body = match self.uncompressed() {
+            Ok(events) if self.is_compressed() => events.clone(),
+            Ok(events) => Bytes::copy_from_slice(events),
+            Err(_) => return self.clone(),
+        };
+        Self { body, decompressed: None, ..*self }
     }
 
-    /// Appends the section that [`Records::parse`] has read.
+    /// Appends the uncompressed section. If this section fails [`Records::check`], so does the result.
     pub fn encode(&self, bytes: &mut Vec<u8>) {
-        bytes.put_u32_le(self.topic.get());
-        bytes.put_u32_le(self.n_events);
-        bytes.put_slice(&self.producer.get());
-        bytes.put_u64_le(self.sequence.get());
-        bytes.put_slice(&[0, self.flags, 0, 0]);
-        bytes.put_u32_le(self.crc);
-        bytes.put_slice(&self.events);
+        bytes.put_slice(&self.header());
+        bytes.put_slice(self.uncompressed().unwrap_or(&self.body));
     }
 
-    /// Size of the section.
+    /// Uncompressed size of the section.
     pub fn n_bytes(&self) -> usize {
-        RECORDS_HEADER_BYTES + self.events.len()
+        RECORDS_HEADER_BYTES + self.events_bytes()
     }
 
-    /// Size of all events.
+    /// Uncompressed size of all events.
     pub fn events_bytes(&self) -> usize {
-        self.events.len()
+        self.decompressed.as_ref().map_or(self.body.len(), |it| it.n_bytes)
+    }
+
+    /// The further memory that it takes once its events have been read; 0 unless it is compressed.
+    pub fn decompressed_bytes(&self) -> usize {
+        self.decompressed.as_ref().map_or(0, |it| it.n_bytes)
+    }
+
+    /// Size of the bytes that [`Records::parse`] has read, which may be compressed.
+    pub fn stored_bytes(&self) -> usize {
+        RECORDS_HEADER_BYTES + self.body.len()
+    }
+
+    /// Describes the bytes that [`Records::parse`] has read.
+    pub fn stored(&self) -> StoredSection {
+        let n_bytes = u32::try_from(self.stored_bytes()).expect("a section fits a frame");
+        StoredSection { n_bytes, header_crc: crc32c::crc32c(&self.header()) }
     }
 }
 
 #[derive(Debug)]
 pub struct Events {
-    reader: ByteReader,
-    has_failed: bool,
+    /// An error if the section does not decompress.
+    rest: Result<Bytes, Malformed>,
 }
 
 impl Iterator for Events {
     type Item = Result<Event, Malformed>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.has_failed || self.reader.n_left() == 0 {
-            return None;
+        let event = match &mut self.rest {
+            Ok(rest) if rest.is_empty() => return None,
+            Ok(rest) => Event::read(rest),
+            Err(malformed) => Err(*malformed),
+        };
+        if event.is_err() {
+            self.rest = Ok(Bytes::new());
         }
-        let event = Event::read(&mut self.reader);
-        self.has_failed = event.is_err();
         Some(event)
     }
 }
+
+/// The fixed fields of an event whose layout is valid. Parsing them touches no reference count.
+struct EventHead {
+    body_bytes: usize,
+    key_hash: u64,
+    time_ms: u64,
+    /// Where the id, the type, the key and the headers end in the body.
+    ends: [u32; 4],
+}
+
+impl EventHead {
+    /// Parses the event at the start of these bytes.
+    #[inline]
+    fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut fixed = bytes.get(..EVENT_FIXED_BYTES).ok_or(TOO_SHORT)?;
+        let encoded_bytes = (fixed.get_u32_le() as usize).saturating_add(size_of::<u32>());
+        let (key_hash, time_ms) = (fixed.get_u64_le(), fixed.get_u64_le());
+        let lengths = (fixed.get_u8(), fixed.get_u8(), fixed.get_u16_le(), fixed.get_u16_le());
+        let body = bytes.get(EVENT_FIXED_BYTES..encoded_bytes).ok_or(TOO_SHORT)?;
+        Self::new(key_hash, time_ms, lengths, body)
+    }
+
+    #[inline]
+    fn new(
+        key_hash: u64,
+        time_ms: u64,
+        (id, kind, key, headers): PartLengths,
+        body: &[u8],
+    ) -> Result<Self, Malformed> {
+        let id_end = u32::from(id);
+        let kind_end = id_end + u32::from(kind);
+        let key_end = kind_end + u32::from(key);
+        let headers_end = key_end + u32::from(headers);
+        if body.len() < headers_end as usize {
+            return Err(TOO_SHORT);
+        }
+        // Ids and types are visible ASCII, so splitting them anywhere gives valid UTF-8.
+        if !body.get(..kind_end as usize).unwrap_or_default().is_ascii() {
+            return Err(Malformed { what: "event", why: "id or type is not UTF-8" });
+        }
+        let ends = [id_end, kind_end, key_end, headers_end];
+        Ok(Self { body_bytes: body.len(), key_hash, time_ms, ends })
+    }
+
+    /// The event with the body that was validated.
+    fn with_body(self, body: Bytes) -> Event {
+        let Self { key_hash, time_ms, ends: [id_end, kind_end, key_end, headers_end], .. } = self;
+        Event { key_hash, time_ms, id_end, kind_end, key_end, headers_end, body }
+    }
+}
+
+const TOO_SHORT: Malformed = Malformed { what: "event", why: "too short" };
 
 /// A stored event; shares the memory of its section.
 ///
@@ -317,49 +485,25 @@ pub struct Event {
 }
 
 impl Event {
-    fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let mut reader = ByteReader::new("event", reader.length_prefixed()?);
-        let key_hash = reader.u64()?;
-        let time_ms = reader.u64()?;
-        let lengths = (reader.u8()?, reader.u8()?, reader.u16()?, reader.u16()?);
-        reader.u16()?;
-        Self::from_parts(key_hash, time_ms, lengths, reader.rest())
-    }
-
-    #[inline]
-    fn from_parts(
-        key_hash: u64,
-        time_ms: u64,
-        (id, kind, key, headers): PartLengths,
-        body: Bytes,
-    ) -> Result<Self, Malformed> {
-        let malformed = |why| Malformed { what: "event", why };
-        let id_end = u32::from(id);
-        let kind_end = id_end + u32::from(kind);
-        let key_end = kind_end + u32::from(key);
-        let headers_end = key_end + u32::from(headers);
-        if body.len() < headers_end as usize {
-            return Err(malformed("too short"));
-        }
-        let words = body.get(..kind_end as usize).unwrap_or_default();
-        // Ids and types are visible ASCII, so splitting them anywhere gives valid UTF-8.
-        if !words.is_ascii() {
-            return Err(malformed("id or type is not UTF-8"));
-        }
-        Ok(Self { key_hash, time_ms, id_end, kind_end, key_end, headers_end, body })
+    /// Takes the first event off these bytes.
+    fn read(bytes: &mut Bytes) -> Result<Self, Malformed> {
+        let head = EventHead::parse(bytes)?;
+        bytes.advance(EVENT_FIXED_BYTES);
+        let body = bytes.split_to(head.body_bytes);
+        Ok(head.with_body(body))
     }
 
     fn part(&self, start: u32, end: u32) -> &[u8] {
-        self.body.get(start as usize..end as usize).expect("validated by Event::from_parts")
+        self.body.get(start as usize..end as usize).expect("validated by EventHead")
     }
 
     pub fn id(&self) -> &str {
-        str::from_utf8(self.part(0, self.id_end)).expect("validated by Event::from_parts")
+        str::from_utf8(self.part(0, self.id_end)).expect("validated by EventHead")
     }
 
     pub fn kind(&self) -> &str {
         str::from_utf8(self.part(self.id_end, self.kind_end))
-            .expect("validated by Event::from_parts")
+            .expect("validated by EventHead")
     }
 
     /// Whether the event has this type. This is faster than a comparison with [`kind`](Self::kind).
@@ -378,7 +522,7 @@ impl Event {
     }
 
     pub fn payload(&self) -> &[u8] {
-        self.body.get(self.headers_end as usize..).expect("validated by Event::from_parts")
+        self.body.get(self.headers_end as usize..).expect("validated by EventHead")
     }
 
     /// The payload, sharing the section's memory.
@@ -446,7 +590,8 @@ impl<'de> Deserialize<'de> for Event {
         struct Body(#[serde(deserialize_with = "crate::codec::shared_bytes")] Bytes);
 
         let (key_hash, time_ms, lengths, Body(body)) = Deserialize::deserialize(deserializer)?;
-        Self::from_parts(key_hash, time_ms, lengths, body).map_err(D::Error::custom)
+        let head = EventHead::new(key_hash, time_ms, lengths, &body).map_err(D::Error::custom)?;
+        Ok(head.with_body(body))
     }
 }
 
@@ -502,6 +647,46 @@ mod tests {
         };
         let other = renumber(sealed([7; 16], 2), ProducerId::new([8; 16]), Sequence::new(3));
         assert_eq!(other, sealed([8; 16], 3));
+    }
+
+    fn similar_events() -> RecordsBuilder {
+        let mut builder = RecordsBuilder::with_capacity(0);
+        (0..20).for_each(|id| builder.push(&event(&id.to_string(), b"k", b"the same payload")));
+        builder
+    }
+
+    #[test]
+    fn compressed_section_reads_like_the_uncompressed_one() {
+        let plain = similar_events().finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
+        let section = similar_events().finish_compressed(TopicId::new(1));
+        let records = Records::parse(section.clone()).unwrap();
+        assert!(records.stored_bytes() < plain.len() / 2);
+        assert_eq!([records.n_bytes(), records_bytes(&section)], [plain.len(); 2]);
+        assert_eq!(records.check(), Ok(()));
+        assert_eq!(records.run(0..records.events_bytes(), 20), plain);
+        let mut encoded = Vec::new();
+        records.encode(&mut encoded);
+        assert_eq!(encoded, plain);
+    }
+
+    #[test]
+    fn clones_share_one_decompression() {
+        let records = Records::parse(similar_events().finish_compressed(TopicId::new(1))).unwrap();
+        let copies = [records.clone(), records.detached(), records];
+        let events = copies.map(|records| records.events().next().unwrap().unwrap());
+        assert!(events.iter().all(|it| it.payload().as_ptr() == events[0].payload().as_ptr()));
+    }
+
+    #[test]
+    fn scheduled_events_are_never_compressed() {
+        let mut builder = similar_events();
+        builder.mark_scheduled();
+        assert!(
+            !Records::parse(builder.finish_compressed(TopicId::new(1))).unwrap().is_compressed()
+        );
+        let mut forged = similar_events().finish_compressed(TopicId::new(1)).to_vec();
+        forged[CODEC_AT + 1] = FLAG_SCHEDULED;
+        assert!(Records::parse(forged.into()).is_err());
     }
 
     proptest! {

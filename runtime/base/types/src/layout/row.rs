@@ -8,15 +8,21 @@
 //! A key without state and timers has no row, which is written as no bytes. The numbers of a timer are
 //! big-endian, unlike all other numbers, because a timer followed by its key is also a key of
 //! [`Table::Timers`](crate::store::Table::Timers), which must sort by time.
+//!
+//! If the highest bit of `n_timers` is set, the state is a compressed block. Replicas need only the timers and the
+//! size, so a state is decompressed only for a handler or for a query.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::byte_reader::{ByteReader, Malformed};
-use crate::limits::{KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER_NAME_BYTES_MAX};
+use super::compression::{Compressed, compress};
+use crate::limits::{COMPRESSED_BYTES_MIN, KEY_TIMERS_MAX, STATE_BYTES_MAX, TIMER_NAME_BYTES_MAX};
 
 const HEADER_BYTES: usize = 5;
 const TIMER_HEADER_BYTES: usize = 17;
+/// In the number of timers: the state is compressed.
+const COMPRESSED_BIT: u8 = 0x80;
 
 /// The decoded row of a key. The default is a key without a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,31 +52,91 @@ pub fn row_hash(row: &[u8]) -> u64 {
     xxh3_64(row)
 }
 
+/// [`Row::n_bytes`] of an encoded row, without parsing it. A malformed row counts with its length.
+pub fn row_bytes(row: &[u8]) -> usize {
+    let if_compressed = || {
+        let (&[.., n_timers], mut rest) = row.split_first_chunk::<HEADER_BYTES>()?;
+        for _ in 0..n_timers.checked_sub(COMPRESSED_BIT)? {
+            let (&[.., name_bytes], after) = rest.split_first_chunk::<TIMER_HEADER_BYTES>()?;
+            rest = after.get(name_bytes.into()..)?;
+        }
+        let state = Compressed::parse(rest, STATE_BYTES_MAX).ok()?;
+        Some(row.len() - rest.len() + state.uncompressed_bytes)
+    };
+    if_compressed().unwrap_or(row.len())
+}
+
 impl Row {
-    /// Encodes a row that keeps [`KEY_TIMERS_MAX`] and [`TIMER_NAME_BYTES_MAX`].
+    /// Encodes a row that keeps [`KEY_TIMERS_MAX`] and [`TIMER_NAME_BYTES_MAX`], without compression.
     pub fn encode(&self) -> Bytes {
-        if self.timers.is_empty() && self.state.is_empty() {
+        if self.n_bytes() == 0 {
             return Bytes::new();
         }
-        let n_bytes = HEADER_BYTES - 1 + timers_bytes(&self.timers) + self.state.len();
-        let mut bytes = BytesMut::with_capacity(n_bytes);
-        bytes.put_u32_le(if self.state.is_empty() { 0 } else { self.version });
-        put_timers(&self.timers, &mut bytes);
+        let mut bytes = self.encode_head(self.n_bytes());
         bytes.put_slice(&self.state);
         bytes.freeze()
     }
 
-    /// Parses a row, and checks its limits. The JSON of the state is not checked.
+    /// As [`Row::encode`], but compresses the state if that pays.
+    pub fn encode_compressed(&self) -> Bytes {
+        if self.state.len() < COMPRESSED_BYTES_MIN {
+            return self.encode();
+        }
+        let mut head = self.encode_head(self.n_bytes() - self.state.len());
+        *head.get_mut(HEADER_BYTES - 1).expect("it begins with the header") |= COMPRESSED_BIT;
+        compress(&head, &self.state).map_or_else(|| self.encode(), Bytes::from)
+    }
+
+    /// The bytes that a worker reports for this row. `None` if it equals the row that the handler has seen.
+    pub fn replacing(&self, seen: &Self) -> Option<Bytes> {
+        let is_unchanged = self.state == seen.state
+            && self.timers == seen.timers
+            && (self.version == seen.version || self.state.is_empty());
+        (!is_unchanged).then(|| self.encode_compressed())
+    }
+
+    /// Encodes everything before the state.
+    fn encode_head(&self, capacity: usize) -> BytesMut {
+        let mut bytes = BytesMut::with_capacity(capacity);
+        bytes.put_u32_le(if self.state.is_empty() { 0 } else { self.version });
+        put_timers(&self.timers, &mut bytes);
+        bytes
+    }
+
+    /// Its encoded size without compression. All limits apply to this size.
+    pub fn n_bytes(&self) -> usize {
+        if self.timers.is_empty() && self.state.is_empty() {
+            return 0;
+        }
+        HEADER_BYTES - 1 + timers_bytes(&self.timers) + self.state.len()
+    }
+
+    /// Parses a row, checks its limits, and decompresses its state. The JSON of the state is not checked.
     pub fn parse(bytes: Bytes) -> Result<Self, Malformed> {
+        let (mut row, is_compressed) = Self::parse_stored(bytes)?;
+        if is_compressed {
+            row.state = Compressed::parse(&row.state, STATE_BYTES_MAX)?.decompress()?;
+        }
+        Ok(row)
+    }
+
+    /// The timers of an encoded row. Its state is not decompressed.
+    pub fn timers_in(bytes: Bytes) -> Result<Vec<RowTimer>, Malformed> {
+        Ok(Self::parse_stored(bytes)?.0.timers)
+    }
+
+    /// The row with its state as it is stored, and whether that is compressed.
+    fn parse_stored(bytes: Bytes) -> Result<(Self, bool), Malformed> {
         if bytes.is_empty() {
-            return Ok(Self::default());
+            return Ok((Self::default(), false));
         }
         let mut reader = ByteReader::new("row", bytes);
-        let (version, timers) = (reader.u32()?, read_timers(&mut reader)?);
+        let (version, n_timers) = (reader.u32()?, reader.u8()?);
+        let timers = read_timers(n_timers & !COMPRESSED_BIT, &mut reader)?;
         if STATE_BYTES_MAX < reader.n_left() {
             return Err(reader.malformed("the state is too large"));
         }
-        Ok(Self { version, timers, state: reader.rest() })
+        Ok((Self { version, timers, state: reader.rest() }, n_timers & COMPRESSED_BIT != 0))
     }
 
     /// Removes the timer with this name, and returns it.
@@ -133,8 +199,11 @@ pub(super) fn put_timers(timers: &[RowTimer], bytes: &mut BytesMut) {
     timers.iter().for_each(|timer| timer.put(bytes));
 }
 
-pub(super) fn read_timers(reader: &mut ByteReader) -> Result<Vec<RowTimer>, Malformed> {
-    let n_timers = usize::from(reader.u8()?);
+pub(super) fn read_timers(
+    n_timers: u8,
+    reader: &mut ByteReader,
+) -> Result<Vec<RowTimer>, Malformed> {
+    let n_timers = usize::from(n_timers);
     if KEY_TIMERS_MAX < n_timers {
         return Err(reader.malformed("too many timers"));
     }
@@ -173,6 +242,20 @@ mod tests {
         let (early, late) = (timer(255).index_key(b"z"), timer(256).index_key(b"a"));
         assert!(early < late);
         assert_eq!(RowTimer::parse_index_key(late), Ok((timer(256), Bytes::from_static(b"a"))));
+    }
+
+    #[test]
+    fn large_state_is_compressed_and_counts_with_its_full_size() {
+        let row = Row { version: 1, timers: vec![timer(2)], state: "[1]".repeat(300).into() };
+        let bytes = row.replacing(&Row::default()).unwrap();
+        assert!(bytes.len() < row.n_bytes() / 4);
+        assert_eq!([row_bytes(&bytes), row.n_bytes()], [row.encode().len(); 2]);
+        assert_eq!(Row::timers_in(bytes.clone()).unwrap(), row.timers);
+        for stored in [bytes, row.encode()] {
+            assert_eq!(row.replacing(&Row::parse(stored).unwrap()), None);
+        }
+        let too_large = Row { state: vec![b'1'; STATE_BYTES_MAX + 1].into(), ..row };
+        assert!(Row::parse(too_large.encode_compressed()).is_err());
     }
 
     proptest! {

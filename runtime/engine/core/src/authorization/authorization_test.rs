@@ -1,20 +1,25 @@
 //! The messages that an instance with a valid credential must not get through.
 
+use bytes::Bytes;
 use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{InstanceNonce, Sequence, Token, TopicId, WorkerId};
+use tidings_types::id::{InstanceNonce, Sequence, Token, WorkerId};
 use tidings_types::layout::command::CredentialChange;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
-use tidings_types::layout::headers::{CAUSE, SOURCE};
-use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder};
+use tidings_types::layout::headers::{self, CAUSE, SOURCE};
+use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder, renumber};
+use tidings_types::layout::row::Row;
+use tidings_types::limits::STATE_BYTES_MAX;
 use tidings_types::name::ScheduleName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::schema::RegisteredSchema;
+use tidings_types::seam::noise;
 
 use super::*;
+use crate::screening::Screened;
 use crate::session::{Resume, ResumeBatch, SessionId};
-use crate::worker_batches::{BatchId, BatchReport, Outcome};
+use crate::worker_batches::{BatchId, BatchReport, Outcome, StateChange};
 
 const INSTANCE: NodeId = NodeId::instance(1);
 const SIBLING: NodeId = NodeId::instance(2);
@@ -65,7 +70,8 @@ impl Cluster {
     }
 
     fn send(&self, message: Message) -> Result<Verdict, BadMessage> {
-        Principal::of(&self.0, INSTANCE).unwrap().authorize(message)
+        let Screened { message, findings } = Screened::new(message);
+        Principal::of(&self.0, INSTANCE).unwrap().authorize(message, findings?)
     }
 
     /// Why a batch or a command is refused.
@@ -344,6 +350,52 @@ fn malformed_sections_do_not_reach_the_log() {
     for message in [propose(section(ALLOWED, true)), propose(Bytes::new()), other_producer] {
         assert_eq!(cluster.send(message), Err(BadMessage::InvalidSection));
     }
+}
+
+/// Changes the uncompressed size that a compressed block declares at this position.
+fn with_size_changed(bytes: &[u8], at: usize, change: i32) -> Bytes {
+    let mut bytes = bytes.to_vec();
+    let size = bytes[at..].first_chunk_mut().unwrap();
+    *size = (i32::from_le_bytes(*size) + change).to_le_bytes();
+    bytes.into()
+}
+
+#[test]
+fn a_compressed_section_that_lies_about_its_size_does_not_reach_the_log() {
+    let (cluster, text) = (Cluster::new(), noise(500).repeat(4));
+    let (mut builder, payload) = (RecordsBuilder::with_capacity(0), text.as_bytes());
+    builder.push(&NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload });
+    let section = renumber(builder.finish_compressed(ALLOWED), PRODUCER, Sequence::new(0));
+    let changed = |change| with_size_changed(&section, RECORDS_HEADER_BYTES, change);
+    assert_eq!(cluster.refusal(propose(changed(0))), None);
+    assert_eq!(cluster.send(propose(changed(1 << 30))), Err(BadMessage::InvalidSection));
+    let reaction = |sections| report(OWN, &[DeliveryResult::Reacted(sections)]);
+    for change in [-1, 1] {
+        assert_eq!(cluster.refusal(propose(changed(change))), Some(Refused::Malformed));
+        assert_eq!(cluster.pass(reaction(vec![changed(change)])), Ok(reaction(Vec::new())));
+    }
+    assert_eq!(cluster.pass(reaction(vec![section; 600])), Ok(reaction(Vec::new())));
+}
+
+#[test]
+fn compressed_rows_are_checked_with_their_uncompressed_size() {
+    const STATE_AT: usize = 5;
+    let send = |row: Bytes, n_rows| {
+        let mut message = report(OWN, &vec![DeliveryResult::Done; n_rows]);
+        let change = StateChange { key: "k".into(), seen: 0, n_events: 1, row: Some(row) };
+        if let ToLeader::Report { report, .. } = &mut message {
+            report.outcomes.iter_mut().for_each(|it| it.change = Some(Box::new(change.clone())));
+        }
+        Cluster::new().pass(message).err()
+    };
+    let row =
+        Row { state: vec![b'1'; STATE_BYTES_MAX].into(), ..Row::default() }.encode_compressed();
+    assert_eq!(send(row.clone(), 1), None);
+    for change in [-1, 1] {
+        let refusal = send(with_size_changed(&row, STATE_AT, change), 1);
+        assert!(matches!(refusal, Some(BadMessage::InvalidRow(_))), "{refusal:?}");
+    }
+    assert_eq!(send(row, 8), Some(BadMessage::TooLarge));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use tidings_types::id::{
 use tidings_types::layout::acks::{AckRange, Acks, FailedAttempt, FailureClass, NextAttempt};
 use tidings_types::layout::command::{Command, DeadReason, GroupStart};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{DELIVERY_BYTES_MAX, DELIVERY_EVENTS_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
@@ -816,7 +816,7 @@ impl World {
         match effect {
             Effect::Accepted(accepted) => {
                 let OffsetRange { topic, first, .. } = accepted.offset_range;
-                let records = Records::parse(accepted.records.clone()).unwrap();
+                let records = accepted.records.clone();
                 for (event, n) in records.events().zip(0..) {
                     let event = event.unwrap();
                     self.keys.entry(event.key_hash).or_default().push((topic, first.plus(n)));

@@ -267,7 +267,7 @@ fn transaction_of<'a>(
         }
     }
     let transaction = KeyTransaction { key: change.key.clone(), events, write, emitted };
-    (transaction.encoded_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
+    (transaction.uncompressed_bytes() <= TRANSACTIONS_BYTES_MAX).then_some(transaction)
 }
 
 fn edit_verdict(hash: u64, edit: &StateEdit, scheduler: &Scheduler) -> Verdict {
@@ -295,13 +295,13 @@ impl OpenSection {
     /// Edits share no section with outcomes, because a full disk still takes removals.
     fn has_room_for(&self, transaction: &KeyTransaction) -> bool {
         self.transactions.first().is_none_or(|first| {
-            self.n_bytes + transaction.encoded_bytes() <= SECTION_BYTES_TARGET
+            self.n_bytes + transaction.uncompressed_bytes() <= SECTION_BYTES_TARGET
                 && first.events.is_empty() == transaction.events.is_empty()
         })
     }
 
     fn add(&mut self, key: (u64, Proposed), transaction: KeyTransaction) {
-        self.n_bytes += transaction.encoded_bytes();
+        self.n_bytes += transaction.uncompressed_bytes();
         self.transactions.push(transaction);
         self.keys.push(key);
     }

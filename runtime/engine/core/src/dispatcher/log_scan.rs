@@ -270,13 +270,8 @@ impl SubscriptionReader {
     fn accept(&mut self, accepted: &Accepted, has_capacity: bool) {
         let OffsetRange { first, n_events, .. } = accepted.offset_range;
         self.end = self.end.max(first.plus(n_events.into()));
-        // If the records are malformed, reading them from the log will report the error.
-        if has_capacity
-            && self.fetched == first
-            && !self.is_reading()
-            && let Ok(records) = Records::parse(accepted.records.clone())
-        {
-            self.add_fetched(first, (accepted.index, accepted.at), &records);
+        if has_capacity && self.fetched == first && !self.is_reading() {
+            self.add_fetched(first, (accepted.index, accepted.at), &accepted.records);
         }
     }
 

@@ -16,7 +16,7 @@ use tidings_types::layout::acks::{
     Acks, FailedAttempt, FailureClass, NextAttempt, ack_ranges, cut_message,
 };
 use tidings_types::layout::command::{DeadLetter, DeadReason};
-use tidings_types::layout::records::single_event;
+use tidings_types::layout::records::{emitted_bytes, single_event};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{OUTCOMES_DELAY_MAX, SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
@@ -104,7 +104,7 @@ impl OutcomeQueue {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
         let (topic, offset, epoch) = (tracked.topic, tracked.offset, self.epoch);
-        let n_bytes = emitted.iter().map(Bytes::len).sum();
+        let n_bytes = emitted_bytes(&emitted);
         let transaction = Transaction { group: step.group, topic, offset, epoch, emitted };
         let (number, delivery_id) = (self.n_transactions_made, tracked.delivery_id);
         self.n_transactions_made += 1;
@@ -157,7 +157,7 @@ impl OutcomeQueue {
             None => return self.give_up(id, (reason, message), scheduler),
         };
         // Our workers keep this limit. A larger command would be proposed and refused for ever.
-        if SECTION_BYTES_MAX < records.len() + emitted.iter().map(Bytes::len).sum::<usize>() {
+        if SECTION_BYTES_MAX < records.len() + emitted_bytes(&emitted) {
             emitted.clear();
         }
         let dead_letter = DeadLetter {

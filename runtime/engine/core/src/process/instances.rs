@@ -17,6 +17,7 @@ use crate::message::Message;
 use crate::output::Output;
 use crate::process::Process;
 use crate::process::leader::Leader;
+use crate::screening::Findings;
 use crate::session::{BadMessage, ToLeader};
 
 impl<R> Process<R> {
@@ -47,6 +48,7 @@ impl<R> Process<R> {
         now: StepTime,
         from: NodeId,
         message: Message,
+        screen: impl FnOnce(&Message) -> Result<Findings, BadMessage>,
         out: &mut Vec<Output<R>>,
     ) {
         let verdict = match message {
@@ -71,8 +73,9 @@ impl<R> Process<R> {
             }
             message if self.acts_for_operator(from) => Ok(Verdict::Allow(message)),
             message => {
+                let findings = screen(&message);
                 let principal = self.replica().and_then(|it| Principal::of(it.state(), from));
-                principal.ok_or(BadMessage::NotOpen).and_then(|it| it.authorize(message))
+                principal.ok_or(BadMessage::NotOpen).and_then(|it| it.authorize(message, findings?))
             }
         };
         match verdict {

@@ -11,7 +11,7 @@ use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
-use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{
     CANCELLED_STEP_EVENTS, ENTRY_BYTES_MAX, SCHEDULED_STEP_BYTES, SCHEDULED_STEP_EVENTS,
 };
@@ -64,7 +64,7 @@ impl Leader {
         self.releaser.apply_effects(&effects);
         for effect in &effects {
             let Effect::Accepted(accepted) = effect else { continue };
-            for event in Records::parse(accepted.records.clone()).unwrap().events().flatten() {
+            for event in accepted.records.events().flatten() {
                 assert!(event.time_ms <= self.wall_ms, "{} is early", event.id());
                 self.appended.push(event.id().to_owned());
             }

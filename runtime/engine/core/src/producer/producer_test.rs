@@ -670,3 +670,29 @@ fn stop_fails_all_batches() {
     assert_eq!(world.result(1), Some(&Err(PublishError::Stopping)));
     assert_eq!(world.producer.in_flight.len(), 0);
 }
+
+/// A small batch needs no job, but must not overtake a large batch. Neither may a job that ends early.
+#[test]
+fn batches_keep_their_order_while_they_are_compressed() {
+    let World { mut producer, now, .. } = World::led();
+    for n_bytes in [10, 5_000, 6_000, 20] {
+        let payload = &vec![0; n_bytes];
+        let event = NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload };
+        let open = OpenBatch::new();
+        open.push(&event, ByteGate::new(1).try_acquire(1).unwrap(), now);
+        producer.send(now, TopicId::new(1), open.take().unwrap());
+    }
+    let proposed = |producer: &mut Producer<SplitMix>| -> Vec<_> {
+        let describe = |(_, section)| {
+            let records = Records::parse(section).unwrap();
+            let n_bytes = records.events().next().unwrap().unwrap().payload().len();
+            (records.sequence.get(), n_bytes, records.is_compressed())
+        };
+        std::iter::from_fn(|| producer.next_proposal()).map(describe).collect()
+    };
+    let mut jobs: Vec<_> = producer.take_compressions().collect();
+    producer.batch_compressed(now, jobs.pop().unwrap().run());
+    assert_eq!(proposed(&mut producer), [(0, 10, false)]);
+    producer.batch_compressed(now, jobs.pop().unwrap().run());
+    assert_eq!(proposed(&mut producer), [(1, 5_000, true), (2, 6_000, true), (3, 20, false)]);
+}

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
-use tidings_types::layout::records::Event;
+use tidings_types::layout::records::{Event, emitted_bytes};
+use tidings_types::layout::row::row_bytes;
 use tidings_types::offset::{EventPosition, GroupEpoch, Offset};
 
 /// One delivery of an event to a worker.
@@ -106,11 +107,11 @@ impl DeliveryResult {
         matches!(self, Self::Done | Self::DoneEmitting(_) | Self::Skipped { .. } | Self::Ignored)
     }
 
-    /// The size of its text, or of its emitted events with their lengths.
+    /// The size of its text, or of its uncompressed emitted events with their lengths.
     pub(crate) fn n_bytes(&self) -> usize {
         match self {
             Self::DoneEmitting(emitted) | Self::Reacted(emitted) => {
-                emitted.iter().map(|section| size_of::<u32>() + section.len()).sum()
+                emitted.len() * size_of::<u32>() + emitted_bytes(emitted)
             }
             Self::Skipped { reason: text }
             | Self::Retry { message: text, .. }
@@ -167,8 +168,8 @@ pub struct StateChange {
 }
 
 impl StateChange {
-    /// The memory that it takes, approximately.
+    /// Its size with the uncompressed row, approximately.
     pub(crate) fn n_bytes(&self) -> usize {
-        size_of::<Self>() + self.key.len() + self.row.as_ref().map_or(0, Bytes::len)
+        size_of::<Self>() + self.key.len() + self.row.as_deref().map_or(0, row_bytes)
     }
 }

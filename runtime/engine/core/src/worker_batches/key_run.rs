@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tidings_types::layout::row::row_hash;
+use tidings_types::layout::row::{row_bytes, row_hash};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 
 use crate::worker_batches::delivery::{Delivery, Outcome, StateChange};
@@ -48,7 +48,7 @@ impl KeyRun {
         let Some(seen) = delivery.row.as_deref().filter(|_| outcome.result.is_success()) else {
             return;
         };
-        let row_bytes = new_row.as_ref().unwrap_or(seen).len();
+        let row_bytes = row_bytes(new_row.as_ref().unwrap_or(seen));
         let emitted_bytes = self.emitted_bytes + outcome.result.n_bytes();
         let fits = self.is_open && row_bytes + emitted_bytes <= TRANSACTION_BYTES_MAX;
         let continued = previous.filter(|_| fits).and_then(|previous| previous.change.take());

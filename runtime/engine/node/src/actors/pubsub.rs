@@ -22,6 +22,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use tidings_core::compression::CompressionJob;
 use tidings_core::{
     CommandFailure, Input, Leader, Note, Output, Parts, Process, PublishedBatch, Task, member,
 };
@@ -303,6 +304,7 @@ impl PubSubActor {
             match output {
                 Output::Write(job) => self.write(job, myself, state),
                 Output::Run(task) => self.run(task, myself),
+                Output::Compress(job) => self.compress(job, myself),
                 Output::Published(batch) => self.published(batch),
                 Output::Reply { reply, result } => send_reply(reply, result.map_err(command_error)),
                 Output::CrashReported => {
@@ -404,6 +406,18 @@ impl PubSubActor {
             work()
         } else {
             drop(self.shared.core.spawn_blocking(work))
+        }
+    }
+
+    /// The thread of a node limits the rate of the whole cluster, so only an instance runs the job itself.
+    fn compress(&self, job: CompressionJob, myself: &ActorRef<ToPubSub>) {
+        let myself = myself.clone();
+        // The cast fails only if the node has stopped, and then the batch has failed.
+        let work = move || drop(myself.cast(ToPubSub::Input(Input::Compressed(job.run()))));
+        if self.shared.is_instance() {
+            work();
+        } else {
+            self.shared.core.spawn(async move { work() });
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
-use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
@@ -119,7 +119,7 @@ impl NodeHandle {
             if is_scheduled {
                 records.mark_scheduled();
             }
-            sections.push(records.finish(topic, ProducerId::NONE, Sequence::new(0)));
+            sections.push(records.finish_compressed(topic));
         }
         let source = source.to_owned();
         match self.run(Command::AppendFromSource { source, after, through, sections }).await? {

@@ -9,6 +9,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
+use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::{STATE_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::name::TopicName;
@@ -108,10 +109,11 @@ impl Rules<'_> {
     /// The emitted events of a success, and its row if that has changed. The error is the text for a dead letter.
     fn new_row(self, delivery: &Delivery, ack: Ack) -> Result<(Vec<Bytes>, Option<Bytes>), String> {
         let (Ack { emitted, state, edits }, Consumer { group, plan, .. }) = (ack, self.consumer);
-        let (Some(seen), Some(version)) = (delivery.row.as_deref(), plan.state_version) else {
+        let Some(version) = plan.state_version.filter(|_| delivery.row.is_some()) else {
             return Ok((emitted, None));
         };
-        let mut row = row_of(delivery);
+        let seen = row_of(delivery);
+        let mut row = seen.clone();
         if delivery.event.is_kind(TIMER_TYPE) {
             // The row had the timer when the event was admitted.
             let _ = take_fired(&mut row, delivery);
@@ -130,14 +132,13 @@ impl Rules<'_> {
             let topic = topic.as_ref().map_or("", TopicName::shown);
             DerivedIds::new(group.as_str(), topic, &delivery.event).timer_token()
         })?;
-        let row = row.encode();
-        let n_bytes = row.len() + emitted.iter().map(Bytes::len).sum::<usize>();
+        let n_bytes = row.n_bytes() + emitted_bytes(&emitted);
         if TRANSACTION_BYTES_MAX < n_bytes {
             return Err(format!(
                 "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
             ));
         }
-        Ok((emitted, (row != *seen).then_some(row)))
+        Ok((emitted, row.replacing(&seen)))
     }
 
     /// Judges a failure by the policy of the event's handler.

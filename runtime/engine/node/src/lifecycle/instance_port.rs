@@ -181,7 +181,7 @@ async fn run_link(
             let permits = [of_link.await, of_credential.await]
                 .map(|it| it.expect("the semaphores are never closed"));
             match decode_shared(&body) {
-                Ok(message) => report(InstanceEvent::Message(message, Some(permits))),
+                Ok(message) => report(InstanceEvent::received(message, Some(permits))),
                 Err(error) => {
                     link.sender.close(&format!("invalid message from the instance: {error}"))
                 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tidings_core::Screened;
 use tidings_link::Body;
 use tidings_link::instances::{End, Sender};
 use tidings_state_machine::StateMachine;
@@ -82,13 +83,27 @@ impl InstanceLink {
 
 /// The news of one link, for the PubSub actor. `Up` comes first and `Down` last.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum InstanceEvent {
     Up,
     /// The permits count the bytes that wait in the actor's mailbox: for the link, and for its credential.
     /// A relayed link has the window of its host instead.
     Message(PeerMessage, Option<[OwnedSemaphorePermit; 2]>),
+    /// A message for the process, with the same permits.
+    Screened(Screened, Option<[OwnedSemaphorePermit; 2]>),
     Down(End),
+}
+
+impl InstanceEvent {
+    /// Screens a message on the calling thread, so that the PubSub actor need not visit its events.
+    pub(crate) fn received(
+        message: PeerMessage,
+        permits: Option<[OwnedSemaphorePermit; 2]>,
+    ) -> Self {
+        match message {
+            PeerMessage::Process(message) => Self::Screened(Screened::new(message), permits),
+            message => Self::Message(message, permits),
+        }
+    }
 }
 
 /// An instance with a link to this node.

@@ -15,6 +15,8 @@ const ROUNDS_MIN: u32 = 5;
 const DURATION_MIN: Duration = Duration::from_secs(10);
 /// The cycle has ended after this silence.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The PubSub thread records the outcomes, so it only samples compressed sections. A cycle lasts long enough for that.
+const DECOMPRESS_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The times are monotonic.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +27,8 @@ pub(crate) struct Cycles {
     last_seen: Duration,
     /// When `longest` was seen. Its cycle may end while another cycle goes on.
     longest_seen: Duration,
+    /// Compressed sections are ignored until this time.
+    decompress_at: Duration,
 }
 
 /// An event that was emitted in a cycle.
@@ -43,12 +47,21 @@ impl Cycles {
             if let DeliveryResult::DoneEmitting(sections) | DeliveryResult::Reacted(sections) =
                 result
             {
-                let sections = sections.iter().cloned().flat_map(Records::parse);
-                sections
-                    .flat_map(|it| it.events().flatten())
-                    .for_each(|event| self.note(&event.as_new(), now));
+                for records in sections.iter().cloned().flat_map(Records::parse) {
+                    self.note_section(&records, now);
+                }
             }
         }
+    }
+
+    fn note_section(&mut self, records: &Records, now: Duration) {
+        if records.is_compressed() {
+            if now < self.decompress_at {
+                return;
+            }
+            self.decompress_at = now + DECOMPRESS_INTERVAL;
+        }
+        records.events().flatten().for_each(|event| self.note(&event.as_new(), now));
     }
 
     pub(crate) fn summary(&self, now: Duration) -> Option<Cycle> {

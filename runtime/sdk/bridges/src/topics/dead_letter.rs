@@ -8,7 +8,9 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadLetter;
 use tidings_types::layout::headers;
-use tidings_types::layout::records::{Event, RECORDS_HEADER_BYTES, only_event, single_event};
+use tidings_types::layout::records::{
+    Event, RECORDS_HEADER_BYTES, emitted_bytes, only_event, single_event,
+};
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
 use tidings_types::name::{TopicName, TopicSource};
 use tidings_types::offset::EventPosition;
@@ -39,7 +41,7 @@ pub(super) fn add_to(
     let Delivery { topic, event, attempt, given_up, .. } = delivery;
     let target = publisher.topic_name(*topic).as_ref().and_then(topic_of);
     if let Some(target) = target.and_then(|name| publisher.known_topic(&name)) {
-        let n_bytes = sections.iter().map(Bytes::len).sum::<usize>() + event.encoded_bytes();
+        let n_bytes = emitted_bytes(&sections) + event.encoded_bytes();
         sections.push(encode(target, event, (attempt - 1, given_up.as_deref()), n_bytes));
     }
     DeliveryResult::Reacted(sections)

@@ -111,7 +111,7 @@ pub(super) fn tick(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let schedule = state.cron_schedule(name)?;
-    let records = Records::parse(section.clone()).ok().filter(|it| {
+    let records = Records::parse(section).ok().filter(|it| {
         let is_plain = !it.is_scheduled() && !it.is_reply() && !it.has_duplicate_checks();
         is_plain && it.n_events == 1 && it.check().is_ok()
     });
@@ -125,7 +125,7 @@ pub(super) fn tick(
         return Err(Refused::Malformed);
     }
     state.disk_shares.check_topic(topic, false)?;
-    let (offsets, _) = append_records(state, at, (&records, None), section, effects);
+    let (offsets, _) = append_records(state, at, (&records, None), effects);
     let last = LastTick { due_ms, topic, offset: offsets.first };
     state.cron.note_tick(name, last, advance.map(|it| it.next_ms));
     Ok(())

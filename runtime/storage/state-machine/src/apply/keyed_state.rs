@@ -52,7 +52,7 @@ pub(super) fn apply_key_transactions(
             let at = (start + EMITTED_HEADER_BYTES) as u32;
             start += n_bytes(&section);
             handles_own_events = handles_own_events || handles_any(state, group, records);
-            emit_records(state, at, (records, group), section, effects);
+            emit_records(state, at, (records, group), effects);
         }
         if let Some(write) = write {
             totals.count(&key, &write, timers.len());
@@ -84,11 +84,11 @@ fn check(
     for &(topic, offset) in &transaction.events {
         found.check(topic, offset, found.epoch, &state.topics).ok()?;
     }
-    let row = transaction.write.as_ref().map(|write| Row::parse(write.row.clone()));
+    let timers = transaction.write.as_ref().map(|write| Row::timers_in(write.row.clone()));
     let emitted = transaction.emitted.iter().cloned().map(Records::parse);
     let emitted = emitted.collect::<Result<Vec<_>, _>>().ok()?;
     check_emitted(state, &emitted).ok()?;
-    Some((row.transpose().ok()?.unwrap_or_default().timers, emitted))
+    Some((timers.transpose().ok()?.unwrap_or_default(), emitted))
 }
 
 /// Whether the group will get one of these events, and has a handler for it.
@@ -137,12 +137,12 @@ pub(super) fn fire_timers(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;
-    let records = Records::parse(section.clone()).map_err(|_| Refused::Malformed)?;
+    let records = Records::parse(section).map_err(|_| Refused::Malformed)?;
     check_records(&records)?;
     if records.is_scheduled() || found.timer_topic(&state.topics) != Some(records.topic) {
         return Err(Refused::Malformed);
     }
-    append_records(state, at, (&records, None), section, effects);
+    append_records(state, at, (&records, None), effects);
     let table = Table::Timers(group);
     let delete = |key: Vec<u8>| Effect::Write(StoreWrite::Delete { table, key: key.into() });
     effects.extend(index_keys.into_iter().map(delete));

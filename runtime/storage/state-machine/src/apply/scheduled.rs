@@ -23,26 +23,24 @@ pub(super) fn add(
     section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let records = Records::parse(section.clone()).ok().filter(Records::is_scheduled);
+    let records = Records::parse(section).ok().filter(Records::is_scheduled);
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
     state.disk_shares.check_topic(records.topic, true)?;
-    Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), section, effects)))
+    Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), effects)))
 }
 
 /// Stores the events of a checked section, and returns the duplicates among them.
 pub(super) fn add_without_duplicates(
     state: &mut StateMachine,
     (records, emitter): (&Records, Option<GroupId>),
-    section: Bytes,
     effects: &mut Vec<Effect>,
 ) -> Vec<Duplicate> {
     let first = Offset::new(state.schedule.last_sequence()).next();
     let duplicates = admit_ids(state, (records, emitter), first);
-    for run in runs(records, section, &duplicates) {
-        let run = Records::parse(run.section).expect("it is part of a valid section");
-        state.schedule.add(&run, effects);
+    for run in runs(records, &duplicates) {
+        state.schedule.add(&run.records, effects);
     }
     duplicates
 }
@@ -60,14 +58,14 @@ pub(super) fn remove(
 ) -> Result<CommandReply, Refused> {
     let mut checked = Vec::with_capacity(released.len());
     for (at, section) in released {
-        let records = Records::parse(section.clone()).ok().filter(|it| !it.is_scheduled());
+        let records = Records::parse(section).ok().filter(|it| !it.is_scheduled());
         let records = records.ok_or(Refused::Malformed)?;
         check_topic_records(state, &records)?;
-        checked.push((at, records, section));
+        checked.push((at, records));
     }
     state.schedule.remove(events, (read_at, state.applied), effects)?;
     let mut due = BTreeSet::new();
-    for (_, records, _) in &checked {
+    for (_, records) in &checked {
         let events = records.events().flatten();
         due.extend(events.map(|event| (records.topic, event.time_ms, event.id().to_owned())));
     }
@@ -75,8 +73,8 @@ pub(super) fn remove(
         let is_due = due.contains(&(event.topic, event.key.at_ms, event.id.clone()));
         state.recent_ids.end_wait(event, !is_due);
     }
-    for (at, records, section) in checked {
-        append_records(state, at, (&records, None), section, effects);
+    for (at, records) in checked {
+        append_records(state, at, (&records, None), effects);
     }
     Ok(CommandReply::Done)
 }

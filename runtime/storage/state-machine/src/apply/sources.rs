@@ -32,11 +32,11 @@ pub(super) fn append(
     let checked = sections.iter().map(|(_, section)| check(state, section));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
     let mut n_duplicates = 0;
-    for (records, (at, section)) in checked.iter().zip(sections) {
+    for (records, (at, _)) in checked.iter().zip(sections) {
         let duplicates = if records.is_scheduled() {
-            scheduled::add_without_duplicates(state, (records, None), section, effects)
+            scheduled::add_without_duplicates(state, (records, None), effects)
         } else {
-            append_records(state, at, (records, None), section, effects).1
+            append_records(state, at, (records, None), effects).1
         };
         n_duplicates += duplicates.len() as u64;
     }

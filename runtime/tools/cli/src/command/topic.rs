@@ -32,7 +32,7 @@ pub(crate) enum Command {
         /// Older events are deleted: a duration such as 30d, `forever`, or `default` for retention.age
         #[arg(long, group = "settings")]
         age: Option<String>,
-        /// The oldest events beyond this size are deleted: a size such as 10GiB, or `default` for no limit of its own
+        /// The oldest events beyond this size on disk are deleted: a size such as 10GiB, or `default` for no limit of its own
         #[arg(long, group = "settings", value_name = "SIZE")]
         bytes: Option<String>,
         /// Whether retention keeps or drops events that a group has not settled: keep or drop
@@ -55,7 +55,7 @@ pub(crate) enum Command {
     },
 }
 
-const HEADER: [&str; 7] = ["TOPIC", "EVENTS", "START", "END", "SIZE", "KEPT", "GROUPS"];
+const HEADER: [&str; 8] = ["TOPIC", "EVENTS", "START", "END", "SIZE", "ON DISK", "KEPT", "GROUPS"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (server, output) = (context.client()?, &context.output);
@@ -119,6 +119,7 @@ fn cells(topic: &TopicInfo) -> Vec<String> {
             unknown(),
             unknown(),
             unknown(),
+            unknown(),
             groups,
         ];
     }
@@ -128,6 +129,7 @@ fn cells(topic: &TopicInfo) -> Vec<String> {
         count(topic.events),
         start,
         end,
+        show_rounded_size(topic.uncompressed_bytes),
         show_rounded_size(topic.bytes),
         kept_text(&topic.retention),
         groups,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_types::layout::records::Event;
+use tidings_types::layout::row::row_bytes;
 use tidings_types::limits::{
     BATCH_HANDLER_BYTES_MAX, DELIVERY_BYTES_MAX, GROUP_IN_FLIGHT_EVENTS_MAX,
 };
@@ -267,7 +268,7 @@ impl Scheduler {
         let first = self.table.key(key).first().expect("a ready key has an event");
         let probed = self.probed_route(member, key);
         let is_alone = probed.is_some() || 0 < self.get(first).n_crashes();
-        batch.n_bytes += self.row_of(first).map_or(0, |row| row.len());
+        batch.n_bytes += self.row_of(first).map_or(0, |row| row_bytes(row));
         if !self.fits(first, batch) || (is_alone && !batch.ids.is_empty()) {
             return false;
         }

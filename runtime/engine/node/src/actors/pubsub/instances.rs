@@ -57,6 +57,10 @@ impl PubSubActor {
                 Ok(()) => self.instance_message(myself, instance, message, state),
                 Err(reason) => link.sender.close(reason),
             },
+            InstanceEvent::Screened(message, _permits) => match self.check_link(&link, state) {
+                Ok(()) => self.step(myself, Input::Screened { from: instance, message }, state),
+                Err(reason) => link.sender.close(reason),
+            },
             InstanceEvent::Down(end) => {
                 links.set_down(instance);
                 state.peers.leaving.remove(&instance);

@@ -107,7 +107,7 @@ fn a_group_that_needs_the_whole_history_is_refused_after_a_purge() {
     let group = create_group(&mut state, "old", GroupStart::Beginning).unwrap();
     let name = TopicName::new("orders").unwrap();
     let (topic, start) = (state.topic_id(&name).unwrap(), Offset::new(3));
-    state.topics.assign_offsets(topic, (3, 99), state.ts_ms);
+    state.topics.assign_offsets(topic, 3, (99, 99), state.ts_ms);
     state.topics.move_start(topic, start);
     assert_eq!(create_group(&mut state, "old", GroupStart::Beginning), Ok(group));
     let refused = create_group(&mut state, "new", GroupStart::Beginning);
