@@ -1,15 +1,21 @@
 //! The storage backend through which redb uses a file of the node's disk.
+//!
+//! redb hands over its pages one by one, in the order of a hash table. They wait here for the next sync, so that
+//! neighbours share a write, and each page of checksums is written once.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::{fmt, io};
 
-use tidings_log::page_file::PageFile;
+use tidings_log::page_file::{NewPage, PAGE_BYTES, PageFile};
 use tidings_log::{ReadError, Reader};
 use tidings_types::id::ClusterId;
 
-/// A flush syncs after this many bytes. One large sync would delay the syncs of the log on the same device.
-const SYNC_EVERY_BYTES: usize = 1 << 20;
+/// A flush syncs after this many pages. One large sync would delay the syncs of the log on the same device.
+const SYNC_EVERY_PAGES: usize = (1 << 20) / PAGE_BYTES as usize;
+/// A little more than the pages of one transaction of a flush.
+const UNWRITTEN_PAGES_MAX: usize = (20 << 20) / PAGE_BYTES as usize;
 
 /// One use of a file by redb. Clones share it.
 #[derive(Clone)]
@@ -23,7 +29,11 @@ struct Shared {
     is_readable: AtomicBool,
     defers_header: AtomicBool,
     deferred_header: Mutex<Option<Vec<u8>>>,
-    unsynced_bytes: AtomicUsize,
+    /// By position. A page leaves only once the file has it.
+    unwritten: RwLock<BTreeMap<u64, NewPage>>,
+    /// Held while pages are added or written, because redb can also hand over pages on the thread of a reader.
+    writing: Mutex<()>,
+    n_unsynced_pages: AtomicUsize,
     /// Shared by all uses of the file.
     sync_error: Arc<OnceLock<String>>,
 }
@@ -34,7 +44,6 @@ impl Backend {
     }
 
     fn with(pages: PageFile, reader: Reader, sync_error: Arc<OnceLock<String>>) -> Self {
-        let unsynced_bytes = AtomicUsize::new(0);
         Self(Arc::new(Shared {
             pages,
             reader,
@@ -42,7 +51,9 @@ impl Backend {
             is_readable: true.into(),
             defers_header: false.into(),
             deferred_header: Mutex::default(),
-            unsynced_bytes,
+            unwritten: RwLock::default(),
+            writing: Mutex::default(),
+            n_unsynced_pages: AtomicUsize::new(0),
             sync_error,
         }))
     }
@@ -86,11 +97,49 @@ impl Backend {
         self.0.deferred_header.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether redb has handed over pages before its commit, because they exceed its cache.
+    pub(crate) fn has_unwritten_pages(&self) -> bool {
+        !self.unwritten().is_empty()
+    }
+
+    fn unwritten(&self) -> RwLockReadGuard<'_, BTreeMap<u64, NewPage>> {
+        self.0.unwritten.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number of pages that wait.
+    fn add_unwritten(&self, bytes: &[u8], at: u64) -> usize {
+        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.0.unwritten.write().unwrap_or_else(PoisonError::into_inner);
+        pages.extend(NewPage::split(bytes, at));
+        pages.len()
+    }
+
+    /// Reads of other pages go on meanwhile. After a failure the pages still wait, so no sync succeeds without them.
+    fn write_unwritten(&self) -> io::Result<()> {
+        let _writing = self.0.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.has_unwritten_pages() {
+            self.write_sorted(&self.unwritten().values().collect::<Vec<_>>())?;
+            self.0.unwritten.write().unwrap_or_else(PoisonError::into_inner).clear();
+        }
+        Ok(())
+    }
+
+    fn write_sorted(&self, pages: &[&NewPage]) -> io::Result<()> {
+        for pages in pages.chunks(SYNC_EVERY_PAGES) {
+            self.writable()?.write_pages(pages)?;
+            let n_unsynced = self.0.n_unsynced_pages.fetch_add(pages.len(), Relaxed) + pages.len();
+            if SYNC_EVERY_PAGES <= n_unsynced {
+                self.sync_pages()?;
+            }
+        }
+        self.writable()?.write_checksums(pages)
+    }
+
     fn sync_pages(&self) -> io::Result<()> {
         if !self.is_writable() {
             return Ok(());
         }
-        self.0.unsynced_bytes.store(0, Relaxed);
+        self.0.n_unsynced_pages.store(0, Relaxed);
         self.writable()?.sync().inspect_err(|error| {
             self.0.sync_error.get_or_init(|| error.to_string());
         })
@@ -117,6 +166,10 @@ impl redb::StorageBackend for Backend {
         if !self.0.is_readable.load(Relaxed) {
             return Err(io::Error::other("its compaction has failed"));
         }
+        let is_unwritten = self.unwritten().range(at..at + buffer.len() as u64).next().is_some();
+        if is_unwritten {
+            self.write_unwritten()?;
+        }
         self.0.reader.read_store(&self.0.pages, buffer, at).map_err(|error| match error {
             ReadError::DamagedStore { why } => io::Error::new(io::ErrorKind::InvalidData, why),
             error => io::Error::other(error),
@@ -124,15 +177,17 @@ impl redb::StorageBackend for Backend {
     }
 
     fn set_len(&self, n_bytes: u64) -> io::Result<()> {
+        self.write_unwritten()?;
         self.writable()?.set_len(n_bytes)?;
         // Otherwise a crash could leave any length between the old and the new length.
         self.sync_pages()
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.write_unwritten()?;
         self.sync_pages()?;
         let Some(header) = self.deferred_header().take() else { return Ok(()) };
-        self.writable()?.write_at(&header, 0)?;
+        self.writable()?.write_header(&header)?;
         self.sync_pages()
     }
 
@@ -145,9 +200,12 @@ impl redb::StorageBackend for Backend {
             *self.deferred_header() = Some(bytes.to_vec());
             return Ok(());
         }
-        self.writable()?.write_at(bytes, at)?;
-        let n_unsynced = self.0.unsynced_bytes.fetch_add(bytes.len(), Relaxed) + bytes.len();
-        if SYNC_EVERY_BYTES <= n_unsynced { self.sync_pages() } else { Ok(()) }
+        let file = self.writable()?;
+        if at == 0 {
+            return file.write_header(bytes);
+        }
+        let is_full = UNWRITTEN_PAGES_MAX <= self.add_unwritten(bytes, at);
+        if is_full { self.write_unwritten() } else { Ok(()) }
     }
 }
 

@@ -25,7 +25,7 @@ pub struct ExportedPage {
 impl ExportedPage {
     /// The start of the next page, if there is one.
     pub fn next(&self) -> Option<Bytes> {
-        let last = self.rows.rows().last_key_value().filter(|_| self.has_more);
+        let last = self.rows.rows().next_back().filter(|_| self.has_more);
         last.map(|(key, _)| successor(key))
     }
 

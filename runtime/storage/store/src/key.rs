@@ -11,6 +11,23 @@ pub(crate) const PREFIX_BYTES: usize = Table::State(GroupId::new(0)).prefix().le
 /// Follows the keys of all tables.
 pub(crate) const END: Bytes = Bytes::from_static(&[u8::MAX]);
 
+/// A key in a map in memory, which sorts like its bytes. Most comparisons end in the inline copy of its first bytes,
+/// and so spare a cache miss.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MapKey {
+    /// Big-endian, and padded with zeros.
+    head: (u64, u64, u64),
+    pub(crate) bytes: Bytes,
+}
+
+impl MapKey {
+    pub(crate) fn new(bytes: Bytes) -> Self {
+        let mut words = [[0; size_of::<u64>()]; 3];
+        words.as_flattened_mut().iter_mut().zip(&bytes).for_each(|(to, from)| *to = *from);
+        Self { head: words.map(u64::from_be_bytes).into(), bytes }
+    }
+}
+
 /// The key with its prefix, in memory of its own.
 pub(crate) fn full(table: Table, key: &[u8]) -> Bytes {
     [&table.prefix()[..], key].concat().into()
@@ -29,4 +46,20 @@ pub(crate) fn range(table: Table, keys: &KeyRange) -> Range<Bytes> {
 fn next_prefix(table: Table) -> Bytes {
     let number = table.prefix().iter().fold(0, |number, &byte| number << 8 | u64::from(byte));
     Bytes::copy_from_slice((number + 1).to_be_bytes().split_at(8 - PREFIX_BYTES).1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Padding must not be confused with zeros in a key, at any border of the inline words.
+    #[test]
+    fn map_keys_sort_like_their_bytes() {
+        let ends: [&[u8]; 5] = [&[], &[0], &[0, 255], &[1], &[255, 0]];
+        let with_ends = |n_bytes| ends.map(|end| Bytes::from([&vec![1; n_bytes], end].concat()));
+        let keys: Vec<_> = (0..26).flat_map(with_ends).map(MapKey::new).collect();
+        for a in &keys {
+            keys.iter().for_each(|b| assert_eq!(a.cmp(b), a.bytes.cmp(&b.bytes), "{a:?}, {b:?}"));
+        }
+    }
 }

@@ -9,7 +9,7 @@ use tidings_types::offset::LogIndex;
 use tidings_types::store::{KeyRange, Table};
 
 use crate::error::StoreError;
-use crate::key;
+use crate::key::{self, MapKey};
 use crate::layers::Base;
 use crate::store::Store;
 use crate::view::{Page, View};
@@ -38,7 +38,7 @@ impl Store {
         table: Table,
         keys: &[Bytes],
     ) -> Result<Read<Vec<Option<Bytes>>>, StoreError> {
-        let keys: Vec<_> = keys.iter().map(|key| key::full(table, key)).collect();
+        let keys: Vec<_> = keys.iter().map(|key| MapKey::new(key::full(table, key))).collect();
         let _pinned = self.pin_pages();
         let (base, buffered) =
             self.base_with(|buffer| keys.iter().map(|key| buffer.get(key)).collect::<Vec<_>>())?;

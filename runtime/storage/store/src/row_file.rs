@@ -4,6 +4,7 @@
 //! same short way, and a store that is dropped late cannot write into the file of its successor.
 //! Only after a crash during a compaction does a start read the whole file.
 
+use std::iter;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -22,9 +23,8 @@ const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const HEAD: TableDefinition<'_, (), Head> = TableDefinition::new("head");
 type Head = ([u8; 16], u64, u64, u64, u64);
 
-/// Memory for pages that were read, and for the pages of the current flush. The kernel caches the file too. The
-/// process keeps several times this much, because the allocator has an arena for each thread that fills the cache.
-const CACHE_BYTES: usize = 32 << 20;
+/// Memory for pages that were read. The pages of a transaction may take half of it. The kernel caches the file too.
+const CACHE_BYTES: usize = if cfg!(test) { 512 << 10 } else { 32 << 20 };
 
 /// The entries whose writes a file has. The two indexes differ only after a snapshot, whose pages
 /// were read at different times.
@@ -64,7 +64,9 @@ impl RowFile {
         batch: &WriteBatch,
         coverage: Coverage,
     ) -> Result<Self, StoreError> {
-        guarded(backend, || Database::open(backend)?.commit(batch, coverage, 0))
+        guarded(backend, || {
+            Database::open(backend)?.commit(batch, (Coverage::default(), coverage), 0)
+        })
     }
 
     pub(crate) fn open(backend: &Backend) -> Result<Self, StoreError> {
@@ -95,7 +97,7 @@ impl RowFile {
             backend.defer_header(true);
             unshared.redb.compact().map_err(failed)?;
             backend.defer_header(false);
-            database.commit(&WriteBatch::default(), self.coverage, 0)
+            database.commit(&WriteBatch::default(), (self.coverage, self.coverage), 0)
         })
     }
 
@@ -104,10 +106,11 @@ impl RowFile {
         Arc::ptr_eq(&self.database, &other.database)
     }
 
-    /// Commits a batch durably, and returns the rows after it.
+    /// Commits a batch durably, and returns the rows after it. After a failure the file may have a part of the
+    /// batch, and its coverage says so.
     pub(crate) fn write(&self, batch: &WriteBatch, coverage: Coverage) -> Result<Self, StoreError> {
         guarded(&self.database.backend, || {
-            Arc::clone(&self.database).commit(batch, coverage, self.unused_bytes)
+            Arc::clone(&self.database).commit(batch, (self.coverage, coverage), self.unused_bytes)
         })
     }
 
@@ -141,18 +144,30 @@ impl Database {
         Ok(Arc::new(Self { redb: opened.map_err(failed)?, backend: backend.clone() }))
     }
 
+    /// A transaction ends as soon as its pages exceed the cache. redb would read all further pages back at the commit,
+    /// to compute their checksums, and would write their branches twice.
     fn commit(
         self: Arc<Self>,
         batch: &WriteBatch,
-        coverage: Coverage,
-        unused_bytes: u64,
+        (before, after): (Coverage, Coverage),
+        mut unused_bytes: u64,
     ) -> Result<RowFile, StoreError> {
-        let mut transaction = self.redb.begin_write().map_err(failed)?;
-        transaction.set_quick_repair(true);
-        write(&transaction, batch, coverage, (self.backend.cluster(), unused_bytes))
-            .map_err(failed)?;
-        transaction.commit().map_err(failed)?;
-        self.newest()
+        let (mut deleted, mut rows) = (batch.deleted().iter().fuse(), batch.rows().peekable());
+        loop {
+            let mut transaction = self.redb.begin_write().map_err(failed)?;
+            transaction.set_quick_repair(true);
+            let fitting = iter::from_fn(|| rows.next_if(|_| !self.backend.has_unwritten_pages()));
+            unused_bytes =
+                write_rows(&transaction, &mut deleted, fitting, unused_bytes).map_err(failed)?;
+            let is_last = rows.peek().is_none();
+            let coverage = if is_last { after } else { before.with(after) };
+            write_head(&transaction, self.backend.cluster(), coverage, unused_bytes)
+                .map_err(failed)?;
+            transaction.commit().map_err(failed)?;
+            if is_last {
+                return self.newest();
+            }
+        }
     }
 
     fn newest(self: Arc<Self>) -> Result<RowFile, StoreError> {
@@ -182,21 +197,22 @@ impl Drop for Database {
     }
 }
 
-fn write(
+/// Returns the new value of [`RowFile::unused_bytes`].
+fn write_rows<'a>(
     transaction: &redb::WriteTransaction,
-    batch: &WriteBatch,
-    Coverage { complete, newest: (newest, term) }: Coverage,
-    (cluster, unused_bytes): (ClusterId, u64),
-) -> Result<(), redb::Error> {
+    deleted: impl Iterator<Item = Range<&'a Bytes>>,
+    changed: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
+    unused_bytes: u64,
+) -> Result<u64, redb::Error> {
     let mut rows = transaction.open_table(ROWS)?;
     let (mut added_bytes, mut removed_bytes) = (0, 0);
-    for keys in batch.deleted().iter() {
+    for keys in deleted {
         rows.retain_in(&keys.start[..]..&keys.end[..], |key, value| {
             removed_bytes += key.len() + value.len();
             false
         })?;
     }
-    for (key, value) in batch.rows() {
+    for (key, value) in changed {
         let old = match value {
             Some(value) => rows.insert(&key[..], &value[..])?,
             None => rows.remove(&key[..])?,
@@ -204,7 +220,15 @@ fn write(
         added_bytes += value.as_ref().map_or(0, |value| key.len() + value.len());
         removed_bytes += old.map_or(0, |old| key.len() + old.value().len());
     }
-    let unused_bytes = (unused_bytes + removed_bytes as u64).saturating_sub(added_bytes as u64);
+    Ok((unused_bytes + removed_bytes as u64).saturating_sub(added_bytes as u64))
+}
+
+fn write_head(
+    transaction: &redb::WriteTransaction,
+    cluster: ClusterId,
+    Coverage { complete, newest: (newest, term) }: Coverage,
+    unused_bytes: u64,
+) -> Result<(), redb::Error> {
     let head = (cluster.get(), complete.get(), newest.get(), term.get(), unused_bytes);
     transaction.open_table(HEAD)?.insert((), head)?;
     Ok(())

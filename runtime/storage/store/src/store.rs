@@ -159,7 +159,7 @@ impl Store {
             self.commit(&files, batch, after)?;
         } else {
             for part in batch.split(step_bytes).into_iter().filter(|it| 0 < it.n_bytes()) {
-                let has_new_rows = part.rows().values().any(Option::is_some);
+                let has_new_rows = part.rows().any(|(_, value)| value.is_some());
                 if has_new_rows && self.0.reader.disk().free_bytes()? < LAST_FREE_BYTES {
                     return Err(StoreError::Io { why: "the disk is full".to_owned() });
                 }

@@ -257,6 +257,63 @@ fn crash_at_any_change_leaves_a_whole_flush() {
     }
 }
 
+/// The power fails during a flush that changes more pages than the cache holds.
+#[test]
+fn crash_between_the_transactions_of_a_flush_shows_no_half_entry() {
+    let mut n_partial = 0;
+    for n_changes in 0.. {
+        let mut subject = Subject::new();
+        subject.apply(vec![put(0, "old"), put(9, "deleted")]);
+        subject.flush().unwrap();
+        let deletion = StoreWrite::DeleteRange { table: TABLE, keys: KeyRange::ALL };
+        let rows = (0..7).map(|it| put(it, vec![it as u8; 40_000]));
+        subject.apply([deletion].into_iter().chain(rows).collect());
+        subject.disk.fail_after_torn(n_changes, n_changes * 97);
+        let is_complete = subject.flush().is_ok();
+        let (bytes, names) = (Survivors::Torn, Survivors::Some);
+        subject.restart(CrashOutcome { bytes, names, seed: n_changes });
+        n_partial += u32::from(subject.store.flushed() < subject.store.newest().0);
+        subject.store.apply((LogIndex::new(1), Term::new(1)), &subject.log[0]);
+        match subject.store.get(TABLE, &[key(0)]) {
+            Ok(read) => assert_eq!(read.value, [Some("old".into())]),
+            Err(error) => assert!(matches!(error, StoreError::CatchingUp { .. }), "{error}"),
+        }
+        subject.replay(1);
+        subject.check_all();
+        subject.scrub().unwrap();
+        if is_complete {
+            assert_eq!(subject.store.buffer_bytes(), 0);
+            break;
+        }
+    }
+    assert!(0 < n_partial);
+}
+
+/// The rows fill 400 pages. The disk fails at the first call beyond the budget.
+#[test]
+fn flush_writes_runs_of_pages_and_reads_few_of_them_back() {
+    let mut subject = Subject::new();
+    subject.apply((0..400).map(|it| put(it, vec![1; 3_000])).collect());
+    subject.disk.plan(Fault::on(DiskCall::Write).after(130));
+    subject.disk.plan(Fault::on(DiskCall::Read).after(60));
+    subject.flush().unwrap();
+}
+
+#[test]
+fn large_row_takes_few_writes_and_one_read() {
+    let (mut subject, row) = (Subject::new(), Bytes::from(vec![1; 100 << 10]));
+    subject.apply(vec![put(0, row.clone())]);
+    subject.flush().unwrap();
+    subject.apply(vec![put(1, row.clone())]);
+    subject.disk.plan(Fault::on(DiskCall::Write).after(12));
+    subject.flush().unwrap();
+    subject.disk.heal();
+    subject.restart(CrashOutcome::NOTHING);
+    subject.replay(0);
+    subject.disk.plan(Fault::on(DiskCall::Read).after(1));
+    assert_eq!(subject.store.get(TABLE, &[key(1)]).unwrap().value, [Some(row)]);
+}
+
 #[test]
 fn flush_is_repeated_after_a_full_disk_but_not_after_a_failed_sync() {
     let mut subject = Subject::new();

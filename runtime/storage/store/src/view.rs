@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tidings_types::store::successor;
 
 use crate::error::StoreError;
-use crate::key;
+use crate::key::{self, MapKey};
 use crate::row_file::RowFile;
 use crate::write_batch::WriteBatch;
 
@@ -35,10 +35,10 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub(crate) fn get(self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn get(self, key: &MapKey) -> Result<Option<Bytes>, StoreError> {
         match self.batches.iter().find_map(|batch| batch.get(key)) {
             Some(value) => Ok(value),
-            None => self.file.map_or(Ok(None), |file| file.get(key)),
+            None => self.file.map_or(Ok(None), |file| file.get(&key.bytes)),
         }
     }
 
@@ -78,7 +78,7 @@ impl<'a> View<'a> {
             let rows = self.file.map(|file| file.range(&keys)).into_iter().flatten();
             return Box::new(rows.map(|row| row.map(|(key, value)| (key, Some(value)))));
         };
-        let mut newer = newest.rows().range(keys.clone()).peekable();
+        let mut newer = newest.rows_in(keys.clone()).peekable();
         let below = Self { batches, ..self };
         let mut older = newest.deleted().gaps(keys).flat_map(move |gap| below.rows(gap)).peekable();
         Box::new(iter::from_fn(move || {

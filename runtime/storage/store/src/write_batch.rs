@@ -12,7 +12,7 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::store::StoreWrite;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::key;
+use crate::key::{self, MapKey};
 use crate::range_set::RangeSet;
 
 /// The memory that a row or a range takes besides its bytes.
@@ -29,7 +29,7 @@ const DELETE_RANGE: u8 = 3;
 pub struct WriteBatch {
     deleted: RangeSet,
     /// The last value of each key. `None` is a tombstone: the row was deleted.
-    rows: BTreeMap<Bytes, Option<Bytes>>,
+    rows: BTreeMap<MapKey, Option<Bytes>>,
     n_bytes: usize,
 }
 
@@ -52,7 +52,7 @@ impl WriteBatch {
         for keys in later.deleted.iter() {
             self.delete_range(keys.start.clone()..keys.end.clone(), |_| true);
         }
-        later.rows.into_iter().for_each(|(key, value)| self.set(key, value));
+        later.rows.into_iter().for_each(|(key, value)| self.set(key.bytes, value));
     }
 
     /// The disk space that writing it can take at most: each row may copy a page and split it.
@@ -68,7 +68,7 @@ impl WriteBatch {
             part.delete_range(keys.start.clone()..keys.end.clone(), |_| true);
         }
         for are_tombstones in [true, false] {
-            for (key, value) in self.rows.iter().filter(|it| it.1.is_none() == are_tombstones) {
+            for (key, value) in self.rows().filter(|it| it.1.is_none() == are_tombstones) {
                 if disk_bytes_max <= part.disk_bytes_max() {
                     parts.push(std::mem::take(&mut part));
                 }
@@ -87,13 +87,13 @@ impl WriteBatch {
     /// The rows that this batch leaves in an empty store.
     #[must_use]
     pub fn without_deletions(self) -> Self {
-        self.rows.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+        self.rows.into_iter().filter_map(|(key, value)| Some((key.bytes, value?))).collect()
     }
 
     /// Equal batches have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let ranges = self.deleted.iter().map(|keys| (DELETE_RANGE, keys.start, &keys.end[..]));
-        let rows = self.rows.iter().map(|(key, value)| match value {
+        let rows = self.rows().map(|(key, value)| match value {
             Some(value) => (PUT, key, &value[..]),
             None => (DELETE, key, &[][..]),
         });
@@ -132,7 +132,7 @@ impl WriteBatch {
     fn set(&mut self, key: Bytes, value: Option<Bytes>) {
         let key_bytes = key.len();
         self.n_bytes += row_bytes(key_bytes, value.as_ref());
-        if let Some(earlier) = self.rows.insert(key, value) {
+        if let Some(earlier) = self.rows.insert(MapKey::new(key), value) {
             self.n_bytes -= row_bytes(key_bytes, earlier.as_ref());
         }
     }
@@ -147,33 +147,43 @@ impl WriteBatch {
         if keys.is_empty() {
             return;
         }
-        let removed = self.rows.range(keys.clone()).filter(|(_, value)| is_removed(value));
-        for key in removed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            self.n_bytes -= row_bytes(key.len(), self.rows.remove(&key).flatten().as_ref());
+        let removed = self.rows_in(keys.clone()).filter(|(_, value)| is_removed(value));
+        for key in removed.map(|(key, _)| MapKey::new(key.clone())).collect::<Vec<_>>() {
+            self.n_bytes -= row_bytes(key.bytes.len(), self.rows.remove(&key).flatten().as_ref());
         }
         let joined = self.deleted.insert(keys, |part| self.n_bytes -= range_bytes(&part));
         self.n_bytes += range_bytes(&joined);
     }
 
     /// The value of a key after this batch; `None` if the batch leaves the key as it was.
-    pub(crate) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
-        self.rows.get(key).cloned().or_else(|| self.deleted.contains(key).then_some(None))
+    pub(crate) fn get(&self, key: &MapKey) -> Option<Option<Bytes>> {
+        self.rows.get(key).cloned().or_else(|| self.deleted.contains(&key.bytes).then_some(None))
     }
 
     pub(crate) const fn deleted(&self) -> &RangeSet {
         &self.deleted
     }
 
-    pub(crate) const fn rows(&self) -> &BTreeMap<Bytes, Option<Bytes>> {
-        &self.rows
+    /// Rows and tombstones, in the order of their keys.
+    pub(crate) fn rows(&self) -> impl DoubleEndedIterator<Item = (&Bytes, &Option<Bytes>)> {
+        self.rows.iter().map(|(key, value)| (&key.bytes, value))
+    }
+
+    pub(crate) fn rows_in(
+        &self,
+        keys: Range<Bytes>,
+    ) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
+        let rows = self.rows.range(MapKey::new(keys.start)..MapKey::new(keys.end));
+        rows.map(|(key, value)| (&key.bytes, value))
     }
 
     /// Copies the first rows and deleted ranges within a range that is not empty, at most `n_max` of each.
     /// Returns the copy, and the key before which it is complete.
     pub(crate) fn excerpt(&self, keys: &Range<Bytes>, n_max: usize) -> (Self, Bytes) {
-        let mut rows = self.rows.range(keys.clone()).map(|(key, row)| (key.clone(), row.clone()));
+        let mut rows =
+            self.rows_in(keys.clone()).map(|(key, row)| (MapKey::new(key.clone()), row.clone()));
         let mut copy = Self { rows: rows.by_ref().take(n_max).collect(), ..Self::default() };
-        let end = rows.next().map_or_else(|| keys.end.clone(), |(key, _)| key);
+        let end = rows.next().map_or_else(|| keys.end.clone(), |(key, _)| key.bytes);
         let mut ranges = self.deleted.overlapping(&(keys.start.clone()..end.clone()));
         for range in ranges.by_ref().take(n_max) {
             copy.deleted.insert(range, drop);
