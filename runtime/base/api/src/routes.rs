@@ -193,8 +193,9 @@ routes! {
     "cluster" {
         /// Show the status of this node and of the cluster.
         ShowStatus() = GET "/v1/status" for Operator => 200, json StatusInfo;
-        /// Stream an overview once a second, as server-sent events named `tick`. The data of each event is an
-        /// `Overview`.
+        /// Stream an overview once a second, as server-sent events. An event named `tick` has a whole `Overview`. In the
+        /// lists of an event named `changes`, `[start, end]` repeats rows of the previous overview, and `[index, fields]`
+        /// changes one of its rows.
         Watch() = GET "/v1/live" for Operator => 200, raw "text/event-stream";
         /// List the nodes.
         ListNodes() = GET "/v1/nodes" for Operator => 200, json Vec<NodeInfo>;

@@ -33,6 +33,8 @@ mod params;
 mod consumer;
 mod emit;
 
+mod changes;
+
 mod live;
 
 mod ui;

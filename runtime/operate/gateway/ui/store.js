@@ -3,7 +3,7 @@
 import { server, sum } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
-/** `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest message of the stream. */
+/** `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest overview from the stream. */
 export const state = { link: 'connecting', tick: null, tickAt: 0 };
 
 let changed = () => {};
@@ -127,24 +127,35 @@ async function listen() {
 async function readTicks(body, onTick) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = '';
+  let tick = null;
   for (let part = await reader.read(); !part.done; part = await reader.read()) {
     text += part.value;
     const messages = text.split('\n\n');
     text = messages.pop();
-    const newest = messages
-      .at(-1)
-      ?.split('\n')
-      .find((line) => line.startsWith('data: '));
-    if (newest) {
+    for (const message of messages) {
+      const data = message.split('\n').find((line) => line.startsWith('data: '));
+      if (data) tick = applyChanges(tick, parseResponse(data.slice(6)));
+    }
+    if (tick && messages.length) {
       onTick();
-      Object.assign(state, {
-        link: 'live',
-        tick: parseResponse(newest.slice(6)),
-        tickAt: Date.now(),
-      });
+      Object.assign(state, { link: 'live', tick, tickAt: Date.now() });
       update();
     }
   }
+}
+
+/** In the lists of a message, `[start, end]` repeats rows of the previous tick, and `[index, fields]` changes a row. */
+function applyChanges(previous, message) {
+  const rowsOf = (list, item) => {
+    if (!Array.isArray(item)) return [item];
+    if (typeof item[1] === 'number') return previous[list].slice(...item);
+    return [{ ...previous[list][item[0]], ...item[1] }];
+  };
+  const fields = Object.entries(message).map(([name, value]) => [
+    name,
+    Array.isArray(value) ? value.flatMap((item) => rowsOf(name, item)) : value,
+  ]);
+  return Object.fromEntries(fields);
 }
 
 /** The node demands a token. Nothing is requested until there is one. */
