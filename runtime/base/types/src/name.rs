@@ -3,7 +3,9 @@
 //! Names are never used as paths: files on disk are named by number.
 
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Bound;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -52,6 +54,35 @@ pub fn service_of(group: &str) -> (&str, Option<&str>) {
         Some((service, owner)) if GroupOwner::parse(owner).is_some() => (service, Some(owner)),
         _ => (group, None),
     }
+}
+
+/// The entry of the group with this name, and the entries of the groups of the broadcast service with this name.
+pub fn groups_named<'a, K: Borrow<str> + Ord, V>(
+    by_group: &'a BTreeMap<K, V>,
+    name: &'a str,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    let is_its = move |group: &str| group == name || service_of(group).0 == name;
+    with_extensions(by_group, name, '.').filter(move |&(group, _)| is_its(K::borrow(group)))
+}
+
+/// The entries of the topics that are [shown](TopicName::shown) with this name: the original, and then its copies.
+pub fn topics_shown_as<'a, V>(
+    by_topic: &'a BTreeMap<TopicName, V>,
+    name: &'a str,
+) -> impl Iterator<Item = (&'a TopicName, &'a V)> {
+    with_extensions(by_topic, name, COPY_SEPARATOR)
+}
+
+/// The entry of a name, and the entries whose names continue it with this separator. It visits no other entries.
+fn with_extensions<'a, K: Borrow<str> + Ord, V>(
+    by_name: &'a BTreeMap<K, V>,
+    name: &'a str,
+    separator: char,
+) -> impl Iterator<Item = (&'a K, &'a V)> {
+    let prefix = format!("{name}{separator}");
+    let later = by_name.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+    let extended = later.take_while(move |&(key, _)| K::borrow(key).starts_with(&prefix));
+    by_name.get_key_value(name).into_iter().chain(extended)
 }
 
 /// The owner of one group of a broadcast service. Its name ends the name of the group.

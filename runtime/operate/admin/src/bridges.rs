@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_api::{BridgeInfo, CheckInfo, GroupInfo};
 use tidings_node::error::CallError;
+use tidings_node::handle::reports::Scope;
 use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 use tidings_types::name::GroupName;
 
@@ -15,7 +16,14 @@ impl Admin {
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn bridges(&self) -> Result<Vec<BridgeInfo>, CallError> {
-        Ok(self.overview().await?.bridges)
+        let of_nodes = self.view_of(Scope::NOTHING).await?;
+        let scope = Scope::Groups(of_nodes.bridges().map(|it| bridge_group(&it.name)).collect());
+        let view = self.view_of(scope.clone()).await?;
+        let groups = self.node.read_state(move |state| {
+            scope.group_ids(state).into_iter().filter_map(|id| state.group_by_id(id)).collect()
+        });
+        let groups = self.group_infos(groups.await?, &view).await?;
+        Ok(merge_bridges(of_nodes.bridges(), &groups))
     }
 }
 

@@ -1,14 +1,14 @@
 //! The nodes of the cluster: their state, draining them, removing them, and going on without them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidings_api::{InstanceInfo, NodeInfo, time_text};
 use tidings_link::LinkInfo;
 use tidings_node::error::{CallError, CommandError};
-use tidings_node::handle::reports::NodeReport;
+use tidings_node::handle::reports::{NodeReport, Scope};
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
-use tidings_types::id::NodeId;
+use tidings_types::id::{GroupId, NodeId};
 use tidings_types::seam::millis;
 use tokio::time::{sleep, timeout};
 
@@ -34,15 +34,19 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 struct ReplicaReport {
     status: ReplicaStatus,
     members: Vec<MemberStatus>,
-    findings: ReplicaFindings,
+    /// The groups within the scope.
+    groups: BTreeSet<GroupId>,
+    /// Only a view of everything has the problems of the node.
+    findings: Option<ReplicaFindings>,
 }
 
 impl ReplicaReport {
-    fn of(replica: &Replica) -> Self {
+    fn of(replica: &Replica, scope: &Scope) -> Self {
         Self {
             status: replica.status(),
             members: replica.member_statuses(),
-            findings: ReplicaFindings::of(replica),
+            groups: scope.group_ids(replica.state()),
+            findings: (*scope == Scope::Everything).then(|| ReplicaFindings::of(replica)),
         }
     }
 }
@@ -151,37 +155,46 @@ impl Admin {
     /// The state of all nodes as they report it, and the last known state of the nodes that do not
     /// answer.
     pub(crate) async fn cluster_view(&self) -> Result<ClusterView, CallError> {
-        let mut nodes = self.node_views().await?;
+        self.view_of(Scope::Everything).await
+    }
+
+    /// As [`Admin::cluster_view`], but each node describes only the groups and topics within a scope.
+    pub(crate) async fn view_of(&self, scope: Scope) -> Result<ClusterView, CallError> {
+        let mut nodes = self.node_views(&scope).await?;
         let instances = match nodes
             .iter_mut()
             .find(|view| view.leads())
             .and_then(|leader| leader.instances.take())
         {
             Some(instances) => instances,
-            None => self.instance_views().await?,
+            None => self.instance_views(&scope).await?,
         };
         Ok(ClusterView { nodes, instances })
     }
 
-    async fn instance_views(&self) -> Result<Vec<InstanceView>, CallError> {
-        let reports = self.reports.clone();
-        let open = self.node.read_state(move |state| OpenInstance::all(state, reports.instances()));
-        Ok(open.await?.into_iter().map(OpenInstance::view).collect())
+    async fn instance_views(&self, scope: &Scope) -> Result<Vec<InstanceView>, CallError> {
+        let (reports, wanted) = (self.reports.clone(), scope.clone());
+        let reporting = reports.instances_within(scope);
+        let open = self.node.read_state(move |state| {
+            OpenInstance::within(state, (&wanted, reporting), |id| reports.instance(id))
+        });
+        Ok(open.await?.into_iter().map(|instance| instance.view(scope)).collect())
     }
 
-    async fn node_views(&self) -> Result<Vec<LocalView>, CallError> {
-        let query = |replica: &Replica| {
-            (ReplicaReport::of(replica), replica.members(), replica.removed().collect::<Vec<_>>())
+    async fn node_views(&self, scope: &Scope) -> Result<Vec<LocalView>, CallError> {
+        let (wanted, question) = (scope.clone(), Question::View(scope.clone()));
+        let query = move |replica: &Replica| {
+            let removed: Vec<_> = replica.removed().collect();
+            (ReplicaReport::of(replica, &wanted), replica.members(), removed)
         };
         let (replica, members, removed) = self.reports.replica(query).await?;
-        let (leader, report) = (replica.status.leader, self.reports.node());
+        let (leader, report) = (replica.status.leader, self.reports.node_within(scope));
         let (links, halted) = (report.links.clone(), report.halted.clone());
-        let own = (self.node.id(), self.describe_node(replica, report).await?);
-        let answers = self.control.ask_admins::<LocalView>(&Question::View, VIEW_TIMEOUT).await;
+        let own = (self.node.id(), self.describe_node(replica, report, scope).await?);
+        let mut answers = self.control.ask_admins::<LocalView>(&question, VIEW_TIMEOUT).await;
         let now = self.node.now();
         let ago = |time| Some(time_text(self.node.wall_ms().saturating_sub(millis(time))));
         let mut known = lock(&self.peer_views);
-        known.extend(answers.into_iter().map(|(peer, view)| (peer, PeerView { view, since: now })));
         let mut views = BTreeMap::new();
         // A node that joins has a link before it is a member. A node that was removed may still
         // have one.
@@ -190,7 +203,8 @@ impl Admin {
         };
         for link in links.into_iter().filter(is_listed) {
             let first = PeerView { since: now, ..PeerView::default() };
-            let PeerView { mut view, since } = known.entry(link.peer).or_insert(first).clone();
+            let last = known.entry(link.peer).or_insert(first);
+            let PeerView { mut view, since } = last.renew(scope, answers.remove(&link.peer), now);
             let silent = now.saturating_sub(since);
             let node = &mut view.node;
             node.name = link.peer.to_string();
@@ -230,33 +244,37 @@ impl Admin {
     }
 
     /// The state of this node, as it describes itself to all nodes.
-    pub(crate) async fn local_view(&self) -> Result<LocalView, CallError> {
-        let replica = self.reports.replica(ReplicaReport::of).await?;
-        self.describe_node(replica, self.reports.node()).await
+    pub(crate) async fn local_view(&self, scope: &Scope) -> Result<LocalView, CallError> {
+        let wanted = scope.clone();
+        let replica = self.reports.replica(move |it| ReplicaReport::of(it, &wanted)).await?;
+        self.describe_node(replica, self.reports.node_within(scope), scope).await
     }
 
     async fn describe_node(
         &self,
         replica: ReplicaReport,
         report: NodeReport,
+        scope: &Scope,
     ) -> Result<LocalView, CallError> {
-        let ReplicaReport { status, members, findings } = replica;
+        let ReplicaReport { status, members, groups, findings } = replica;
         let (mut backlogs, mut busy) = (BTreeMap::new(), BTreeMap::new());
-        for (group, backlog) in self.reports.backlogs().await? {
+        for (group, backlog) in self.reports.backlogs(groups.clone()).await? {
             let group = self.reports.group_text(group);
             let by_node = backlog.members.iter().map(|it| (it.node.to_string(), it.n_busy));
             busy.insert(group.clone(), by_node.collect());
             backlogs.insert(group, backlog_info(backlog, &self.reader));
         }
         let instances = match status.role {
-            Role::Leader => Some(self.instance_views().await?),
+            Role::Leader => Some(self.instance_views(scope).await?),
             _ => None,
         };
         let wall_ms = self.node.wall_ms();
         let fsync_p99 = lock(&self.recorder.syncs).percentile(99);
         // A copy, so that the PubSub actor does not wait while percentiles are computed.
-        let deliveries = lock(&self.recorder.deliveries).clone();
+        let deliveries = lock(&self.recorder.deliveries).select(&groups);
         let with_name = |(group, summary)| (self.reports.group_text(group), summary);
+        let problems =
+            findings.map(|it| node_problems(&report, &it, &self.reports.schemas(), wall_ms));
         let uptime_ms = millis(report.uptime);
         Ok(LocalView {
             node: NodeInfo {
@@ -264,7 +282,7 @@ impl Admin {
                 state: "up".to_owned(),
                 state_since: Some(time_text(wall_ms.saturating_sub(uptime_ms))),
                 role: role_text(status.role).to_owned(),
-                problems: node_problems(&report, &findings, wall_ms),
+                problems: problems.unwrap_or_default(),
                 drain: drain_text(&report).map(str::to_owned),
                 address: report.address.unwrap_or_default(),
                 instances_address: report.instances_address.map(|address| address.to_string()),
@@ -280,7 +298,7 @@ impl Admin {
                 ..NodeInfo::default()
             },
             services: report.services,
-            publishers: self.reports.publishers(),
+            publishers: self.reports.publishers(scope),
             deliveries: deliveries.summaries(self.node.now()).into_iter().map(with_name).collect(),
             backlogs,
             busy,

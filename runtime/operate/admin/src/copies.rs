@@ -20,7 +20,7 @@ use tidings_types::offset::{EventPosition, Offset};
 
 use crate::admin::Admin;
 use crate::error::FindError;
-use crate::events::search::LOOKUP_MAX;
+use crate::events::search::{LOOKUP_MAX, Span};
 
 /// Time limit of the search for an id in one copy.
 const COPY_SEARCH_MAX: Duration = Duration::from_millis(500);
@@ -94,7 +94,7 @@ impl Admin {
         {
             return Ok(Some(offset));
         }
-        let Some(span) = self.spans().await?.into_iter().find(|span| span.topic == topic) else {
+        let Some(span) = self.node.read_state(move |state| Span::of(state, topic)).await? else {
             return Ok(None);
         };
         let matches = |event: &Event| event.origin().is_some_and(|it| it.position == position);
@@ -113,7 +113,7 @@ impl Admin {
         found: &StoredEvent,
     ) -> Result<Vec<StoredEvent>, FindError> {
         let publisher = self.node.publisher();
-        let Some(found_in) = publisher.topic_name(found.topic) else {
+        let Some(found_in) = self.node.topic_store().and(publisher.topic_name(found.topic)) else {
             return Ok(vec![found.clone()]);
         };
         let spans = self.spans().await?.into_iter();

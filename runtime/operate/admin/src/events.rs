@@ -1,5 +1,8 @@
 //! Events: read a topic page by page, and list scheduled events.
 
+use std::collections::BTreeMap;
+use std::ops::Bound::{Included, Unbounded};
+
 use tidings_api::{EventInfo, ScheduledEventInfo, time_text};
 use tidings_node::error::ReadError;
 use tidings_node::handle::reader::StoredEvent;
@@ -86,11 +89,14 @@ impl Admin {
         max: usize,
     ) -> Result<(Vec<ScheduledEventInfo>, u64), FindError> {
         let topic = match topic {
-            Some(name) => Some(self.find_topic(name).await?.1),
+            Some(name) => Some(self.find_topic(name).await?.id),
             None => None,
         };
-        let mut topics = self.node.read_state(|state| state.scheduled().clone()).await?;
-        topics.retain(|of, _| topic.is_none_or(|topic| topic == *of));
+        let wanted = topic.map_or((Unbounded, Unbounded), |it| (Included(it), Included(it)));
+        let topics = self.node.read_state(move |state| {
+            state.scheduled().range(wanted).map(|(&topic, &totals)| (topic, totals)).collect()
+        });
+        let topics: BTreeMap<_, _> = topics.await?;
         let n_all: u64 = topics.values().map(|totals| totals.n_events).sum();
         let events = self.reader.scheduled(topics.into_keys(), (max, PAGE_BYTES_MAX)).await?;
         let info =

@@ -9,6 +9,7 @@ use tidings_api::{
     UnreadableStateInfo, time_text,
 };
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, StateTotals, SubscriptionView};
 use tidings_types::effect::Refused;
 use tidings_types::id::GroupId;
@@ -59,7 +60,7 @@ impl Admin {
     }
 
     async fn describe(&self, group: GroupView) -> Result<GroupInfo, CallError> {
-        let view = self.cluster_view().await?;
+        let view = self.view_of(Scope::group(&group.name)).await?;
         Ok(self.group_infos(vec![group], &view).await?.swap_remove(0))
     }
 
@@ -154,8 +155,8 @@ impl Admin {
         topic: &TopicName,
         dry_run: bool,
     ) -> Result<SubscriptionInfo, FindError> {
-        let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.1);
-        let (group, view) = (found.id, self.cluster_view().await?);
+        let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.id);
+        let (group, view) = (found.id, self.view_of(Scope::group(&found.name)).await?);
         let is_in_use =
             !view.members_with(&found, |it| it.topic.includes(topic.as_str())).is_empty();
         let is_timer_topic = found.state.is_some() && found.name.is_timer_topic(topic);
@@ -189,8 +190,7 @@ impl Admin {
             if let Some(group) = state.group(&wanted) {
                 return vec![group];
             }
-            let is_its = |group: &GroupView| service_of(group.name.as_str()).0 == wanted.as_str();
-            state.groups().filter(is_its).collect()
+            state.groups_named(wanted.as_str()).filter_map(|id| state.group_by_id(id)).collect()
         };
         let mut found = self.node.read_state(query).await?;
         if found.len() == 1 {

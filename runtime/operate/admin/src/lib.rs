@@ -57,3 +57,6 @@ mod node_test;
 
 #[cfg(test)]
 mod status_test;
+
+#[cfg(test)]
+mod scope_test;

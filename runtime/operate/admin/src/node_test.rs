@@ -100,6 +100,11 @@ pub(crate) fn group() -> GroupName {
     GroupName::new("readers").unwrap()
 }
 
+/// A service with two workers, whose handlers behave as the payloads say.
+pub(crate) fn scripted_service() -> ServiceSpec {
+    service(&Journal::default(), 2)
+}
+
 fn service(journal: &Journal, workers: usize) -> ServiceSpec {
     let journal = journal.clone();
     service_with(workers, move || Scripted(journal.clone()))

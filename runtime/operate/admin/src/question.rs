@@ -1,6 +1,7 @@
 //! The questions that the admins of two nodes ask each other.
 
 use serde::{Deserialize, Serialize};
+use tidings_node::handle::reports::Scope;
 use tidings_types::id::NodeId;
 use tidings_types::name::GroupName;
 use tracing::warn;
@@ -11,7 +12,7 @@ use crate::admin::Admin;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
     /// How the node and its services are doing. The answer is a [`LocalView`](crate::view::LocalView).
-    View,
+    View(Scope),
     /// The recent incidents of the node.
     Incidents,
     /// The supervision tree of a service, or `null` if the node does not run the service.
@@ -31,7 +32,7 @@ impl Admin {
         let question =
             question.inspect_err(|error| warn!(%error, "cannot decode the question of a node"));
         Some(match question.ok()? {
-            Question::View => json(&self.local_view().await.ok()?),
+            Question::View(scope) => json(&self.local_view(&scope).await.ok()?),
             Question::Incidents => json(&self.own_incidents()),
             Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
             Question::RestartService(name) => json(&self.control.restart_service(&name)),

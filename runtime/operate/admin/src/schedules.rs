@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use tidings_api::{ScheduleInfo, TickInfo, time_text};
 use tidings_core::cron::Cron;
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{CronSchedule, StateMachine};
 use tidings_types::cron::{Definition, ScheduleChange, ScheduleRefused, ScheduleRequest};
 use tidings_types::filter::EventFilter;
@@ -18,14 +19,44 @@ use crate::problems::schedule::is_late;
 /// The due times after the next one that a single schedule shows.
 const LATER_TIMES: usize = 4;
 
+/// The facts of the replicated state about one schedule.
+struct FoundSchedule {
+    name: ScheduleName,
+    schedule: CronSchedule,
+    group: Option<String>,
+    is_pending: bool,
+    is_late: bool,
+}
+
+impl FoundSchedule {
+    fn new(
+        state: &StateMachine,
+        (name, schedule): (&ScheduleName, &CronSchedule),
+        wall_ms: u64,
+    ) -> Self {
+        let group = schedule.definition.group.and_then(|group| state.group_topics(group));
+        Self {
+            name: name.clone(),
+            schedule: schedule.clone(),
+            group: group.map(|(name, _)| name.to_string()),
+            is_pending: state.awaits_last_tick(schedule),
+            is_late: is_late(state, schedule, wall_ms),
+        }
+    }
+}
+
 impl Admin {
     /// All schedules, by name.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn schedules(&self) -> Result<Vec<ScheduleInfo>, CallError> {
-        let state = self.node.read_state(StateMachine::clone).await?;
-        Ok(state.cron_schedules().iter().map(|it| self.schedule_info(&state, it, 0)).collect())
+        let wall_ms = self.node.wall_ms();
+        let all = self.node.read_state(move |state| {
+            let schedules = state.cron_schedules().iter();
+            schedules.map(|it| FoundSchedule::new(state, it, wall_ms)).collect::<Vec<_>>()
+        });
+        Ok(all.await?.into_iter().map(|found| self.schedule_info(found, 0)).collect())
     }
 
     /// One schedule, with some later due times.
@@ -33,10 +64,12 @@ impl Admin {
     /// # Errors
     /// If the schedule does not exist, or the node does not reply.
     pub async fn schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        let state = self.node.read_state(StateMachine::clone).await?;
+        let (wanted, wall_ms) = (name.clone(), self.node.wall_ms());
+        let found = self.node.read_state(move |state| {
+            Some(FoundSchedule::new(state, state.cron_schedules().get_key_value(&wanted)?, wall_ms))
+        });
         let missing = || FindError::NotFound { what: format!("schedule {name}") };
-        let found = state.cron_schedules().get_key_value(name).ok_or_else(missing)?;
-        Ok(self.schedule_info(&state, found, LATER_TIMES))
+        Ok(self.schedule_info(found.await?.ok_or_else(missing)?, LATER_TIMES))
     }
 
     /// Creates or changes a schedule. Repeating it changes nothing.
@@ -70,7 +103,8 @@ impl Admin {
         if let Some(group) = info.group.as_ref().and_then(|group| GroupName::new(group).ok()) {
             let (found, ticks) =
                 (self.find_group(&group).await?, EventFilter::of_ticks(&info.kind));
-            if !self.cluster_view().await?.members_with(&found, |it| *it == ticks).is_empty() {
+            let view = self.view_of(Scope::group(&found.name)).await?;
+            if !view.members_with(&found, |it| *it == ticks).is_empty() {
                 return Err(CommandError::Refused(
                     ScheduleRefused::Declared { name, group }.into(),
                 )
@@ -81,22 +115,17 @@ impl Admin {
         Ok(info)
     }
 
-    fn schedule_info(
-        &self,
-        state: &StateMachine,
-        (name, schedule): (&ScheduleName, &CronSchedule),
-        n_later: usize,
-    ) -> ScheduleInfo {
-        let Definition { timing, topic, group, event } = schedule.definition.clone();
+    fn schedule_info(&self, found: FoundSchedule, n_later: usize) -> ScheduleInfo {
+        let FoundSchedule { name, schedule, group, is_pending, is_late } = found;
+        let Definition { timing, topic, event, .. } = schedule.definition;
         let (cron, wall_ms) = (Cron::parse(&timing).ok(), self.node.wall_ms());
         let text =
             |ms| cron.as_ref().and_then(|it| it.local_text(ms)).unwrap_or_else(|| time_text(ms));
         let times =
             successors(Some(schedule.next_ms.max(wall_ms)), |&ms| cron.as_ref()?.next_after(ms));
-        let is_pending = state.awaits_last_tick(schedule);
         let state_text = if is_pending && schedule.next_ms <= wall_ms {
             "waiting"
-        } else if is_late(state, schedule, wall_ms) {
+        } else if is_late {
             "late"
         } else {
             "scheduled"
@@ -106,7 +135,7 @@ impl Admin {
             cron: timing.expression,
             description: cron.as_ref().map(Cron::describe).unwrap_or_default(),
             zone: timing.zone,
-            group: group.and_then(|group| Some(state.group_topics(group)?.0.to_string())),
+            group,
             topic: self.reader.topic_text(topic),
             kind: event.kind,
             key: event.key,

@@ -1,14 +1,15 @@
 //! The event types of topics and their schemas: list, register, remove, and describe in AsyncAPI.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 use tidings_api::{RemovedSchemasInfo, SchemaInfo, SchemaRole, TopicTypeInfo, TopicTypesInfo};
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::reports::Scope;
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::layout::command::Command;
-use tidings_types::name::{CredentialName, TopicName, TopicSource, service_of};
+use tidings_types::name::{CredentialName, TopicName, service_of};
 use tidings_types::schema::{RegisteredSchema, TopicReader, TopicTypes};
 use tidings_types::timer::{EXPIRY_TYPE, TIMER_TYPE};
 
@@ -24,22 +25,19 @@ impl Admin {
         &self,
         only: Option<&TopicName>,
     ) -> Result<Vec<TopicTypesInfo>, CallError> {
-        let (view, state) =
-            (self.cluster_view().await?, self.node.read_state(StateMachine::clone).await?);
-        let is_listed = |name: &TopicName| match only {
-            Some(only) => only.as_str() == name.shown(),
-            None => !name.is_internal(),
-        };
-        // A topic at a broker may exist only as copies.
-        let mut topics = BTreeMap::new();
-        for topic in state.topics().filter(|topic| is_listed(&topic.name)) {
-            let id = topics.entry(topic.name.shown().to_owned()).or_insert(topic.id);
-            if topic.name.source() == TopicSource::Publishers {
-                *id = topic.id;
+        let view = self.view_of(only.map_or(Scope::Everything, Scope::topic)).await?;
+        let topics = match only.cloned() {
+            Some(name) => {
+                Vec::from_iter(self.node.read_state(move |it| types_of(it, name.as_str())).await?)
             }
-        }
-        let info = |(topic, id): (String, _)| {
-            let types = state.topic_types(id);
+            None => {
+                let state = self.node.read_state(StateMachine::clone).await?;
+                let listed = state.topics().filter(|topic| !topic.name.is_internal());
+                let names: BTreeSet<_> = listed.map(|it| it.name.shown().to_owned()).collect();
+                names.iter().filter_map(|name| types_of(&state, name)).collect()
+            }
+        };
+        let info = |(topic, types): (String, TopicTypes)| {
             let readers: Vec<_> =
                 types.readers.iter().filter(|it| !self.only_forwards(&it.group, &topic)).collect();
             let names = readers
@@ -88,7 +86,7 @@ impl Admin {
         owner: Option<String>,
         keeps_newest: bool,
     ) -> Result<RemovedSchemasInfo, FindError> {
-        let (_, topic, _) = self.find_topic(topic).await?;
+        let topic = self.find_topic(topic).await?.id;
         match self
             .node
             .run(Command::RemoveSchemas { topic, event_type, owner, keeps_newest })
@@ -109,6 +107,12 @@ impl Admin {
         let document = self.node.core().spawn_blocking(move || tidings_schema::asyncapi(&topics));
         document.await.map_err(|_| CallError::Stopped)
     }
+}
+
+/// A topic at a broker may exist only as copies.
+fn types_of(state: &StateMachine, topic: &str) -> Option<(String, TopicTypes)> {
+    let id = state.topics_shown_as(topic).next()?;
+    Some((topic.to_owned(), state.topic_types(id)))
 }
 
 fn type_info(event_type: &str, types: &TopicTypes, readers: &[&TopicReader]) -> TopicTypeInfo {

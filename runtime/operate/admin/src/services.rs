@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tidings_api::{InstanceState, RestartInfo, ServiceInfo};
 use tidings_node::error::CallError;
+use tidings_node::handle::reports::Scope;
 use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, service_of};
 
@@ -44,7 +45,7 @@ impl Admin {
 
     /// The service of a group in each linked instance, as far as their reports describe it.
     async fn services_of_instances(&self, name: &GroupName) -> Result<Vec<ServiceInfo>, CallError> {
-        let (view, wall_ms) = (self.cluster_view().await?, self.node.wall_ms());
+        let (view, wall_ms) = (self.view_of(Scope::group(name)).await?, self.node.wall_ms());
         let is_named = |group: &str| [group, service_of(group).0].contains(&name.as_str());
         let linked = view.instances.iter().filter(|it| it.info.state != InstanceState::Lost);
         let services = linked.filter_map(|InstanceView { info, services, .. }| {

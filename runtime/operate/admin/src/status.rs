@@ -105,7 +105,7 @@ impl Admin {
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
                 topics: state.topics().count() as u64,
-                groups: state.groups().count() as u64,
+                groups: state.group_ids().len() as u64,
             }
         };
         self.reports.replica(query).await

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use tidings_api::{RetentionInfo, TopicChangeInfo, TopicInfo};
 use tidings_config::quantity::show_duration;
 use tidings_node::error::{CallError, CommandError};
+use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::name::{CredentialName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::retention::{FOREVER, Retention, TopicRetention};
 
 use crate::admin::Admin;
@@ -33,8 +34,7 @@ impl Admin {
     /// # Errors
     /// If the topic does not exist, or the node does not reply.
     pub async fn topic(&self, name: &TopicName) -> Result<TopicInfo, FindError> {
-        let (info, ..) = self.find_topic(name).await?;
-        Ok(info)
+        self.describe_topic(self.find_topic(name).await?).await
     }
 
     /// Creates a topic within the share of `credential`. Returns `false` if it exists already.
@@ -60,7 +60,8 @@ impl Admin {
         change: impl FnOnce(&mut TopicRetention),
         dry_run: bool,
     ) -> Result<TopicChangeInfo, FindError> {
-        let (info, topic, _) = self.find_topic(name).await?;
+        let found = self.find_topic(name).await?;
+        let (topic, info) = (found.id, self.describe_topic(found).await?);
         let mut retention = self.reader.topic(name).await?.retention;
         change(&mut retention);
         let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
@@ -94,10 +95,13 @@ impl Admin {
         name: &TopicName,
         dry_run: bool,
     ) -> Result<TopicInfo, FindError> {
-        let (info, topic, reader) = self.find_topic(name).await?;
+        let found = self.find_topic(name).await?;
+        let (topic, info) = (found.id, self.describe_topic(found).await?);
         if !dry_run {
             self.node.run(Command::RemoveTopic { topic }).await?;
-        } else if let Some(group) = reader {
+        } else if let Some(group) =
+            self.node.read_state(move |it| it.group_that_needs(topic)).await?
+        {
             return Err(CommandError::Refused(Refused::TopicInUse { topic, group }).into());
         } else if let Err(refused) =
             self.node.read_state(move |it| it.check_no_schedule(topic)).await?
@@ -107,22 +111,24 @@ impl Admin {
         Ok(info)
     }
 
-    /// Finds a topic by name. Returns it with its id and a group that keeps it from being removed.
-    pub(crate) async fn find_topic(
-        &self,
-        name: &TopicName,
-    ) -> Result<(TopicInfo, TopicId, Option<GroupId>), FindError> {
+    pub(crate) async fn find_topic(&self, name: &TopicName) -> Result<TopicView, FindError> {
         let wanted = name.clone();
+        let found = self.node.read_state(move |state| state.topic(state.topic_id(&wanted)?));
+        found.await?.ok_or_else(|| FindError::NotFound { what: format!("topic {name}") })
+    }
+
+    async fn describe_topic(&self, topic: TopicView) -> Result<TopicInfo, FindError> {
+        let (name, what) = (topic.name.clone(), format!("topic {}", topic.name));
         let query = move |state: &StateMachine| {
-            let topic = state.topic_id(&wanted).and_then(|topic| state.topic(topic))?;
-            let readers = readers(state, &wanted).collect::<Vec<_>>();
-            Some((state.group_that_needs(topic.id), topic, readers))
+            let readers = state.readers_by_name(name.as_str()).into_iter();
+            readers.filter_map(|group| Some(state.group_topics(group)?.0.clone())).collect()
         };
-        let missing = || FindError::NotFound { what: format!("topic {name}") };
-        let (needed_by, topic, readers) = self.node.read_state(query).await?.ok_or_else(missing)?;
-        let (id, view) = (topic.id, self.cluster_view().await?);
-        let info = self.topic_infos(vec![topic], &readers, &view).pop().ok_or_else(missing)?;
-        Ok((info, id, needed_by))
+        let mut readers: Vec<GroupName> = self.node.read_state(query).await?;
+        readers.retain(|group| !self.only_forwards(group, topic.name.as_str()));
+        let view = self.view_of(Scope::topic(&topic.name)).await?;
+        let info =
+            self.topic_infos(vec![topic], &[], &view).pop().ok_or(FindError::NotFound { what })?;
+        Ok(TopicInfo { groups: readers.iter().map(ToString::to_string).collect(), ..info })
     }
 
     pub(crate) fn topic_infos(
@@ -176,23 +182,8 @@ fn overrun_text(retention: &TopicRetention) -> String {
     if retention.drops { "drop" } else { "keep" }.to_owned()
 }
 
-/// The groups that read a topic under this name.
-fn readers<'a>(
-    state: &'a StateMachine,
-    topic: &'a TopicName,
-) -> impl Iterator<Item = GroupView> + 'a {
-    state.groups().filter(move |group| read_as(state, group, topic).is_some())
-}
-
-/// The topic of a group that is [shown](TopicName::shown) with this name.
-fn read_as(state: &StateMachine, group: &GroupView, name: &TopicName) -> Option<TopicId> {
-    let has_name = |topic: TopicView| topic.name.shown() == name.as_str();
-    let mut topics = group.subscriptions.iter().map(|it| it.topic);
-    topics.find(|topic| state.topic(*topic).is_some_and(has_name))
-}
-
-/// As [`read_as`], also for a topic that the group does not read any more.
+/// The topic of a group that is [shown](TopicName::shown) with this name, also if the group does not read it any more.
 pub(crate) fn topic_of(state: &StateMachine, group: GroupId, name: &TopicName) -> Option<TopicId> {
-    let group = state.groups().find(|view| view.id == group);
-    group.and_then(|group| read_as(state, &group, name)).or_else(|| state.topic_id(name))
+    let is_read = |&topic: &TopicId| state.readers(topic).any(|reader| reader == group);
+    state.topics_shown_as(name.as_str()).find(is_read).or_else(|| state.topic_id(name))
 }

@@ -11,14 +11,14 @@ use tidings_api::{
     NodeWorkersInfo, time_text,
 };
 use tidings_log::DiskSpace;
-use tidings_node::handle::reports::ServiceSummary;
+use tidings_node::handle::reports::{Scope, ServiceSummary};
 use tidings_replica::{MemberStatus, Role};
 use tidings_state_machine::GroupView;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::NodeId;
 
 use crate::recorder::deliveries::DeliverySummary;
-use crate::view::instance::InstanceView;
+use crate::view::instance::{InstanceView, copy};
 
 pub(crate) mod instance;
 pub(crate) mod leader;
@@ -26,7 +26,7 @@ pub(crate) mod leader;
 /// A node that needs longer is shown with its last known state.
 pub(crate) const VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A node's description of itself.
+/// A node's description of itself, and of the groups and topics within a [`Scope`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LocalView {
@@ -79,6 +79,45 @@ struct Place<'a> {
 impl LocalView {
     pub(crate) fn leads(&self) -> bool {
         self.node.role == "leader" && self.node.state == "up"
+    }
+
+    /// Copies the part within a scope.
+    fn select(&self, scope: &Scope) -> Self {
+        let instances = |all: &Vec<InstanceView>| all.iter().map(|it| it.select(scope)).collect();
+        Self {
+            node: self.node.clone(),
+            services: copy(scope.groups_in(&self.services)),
+            publishers: copy(scope.topics_in(&self.publishers)),
+            deliveries: copy(scope.groups_in(&self.deliveries)),
+            backlogs: copy(scope.groups_in(&self.backlogs)),
+            busy: copy(scope.groups_in(&self.busy)),
+            instances: self.instances.as_ref().map(instances),
+            bridges: self.bridges.clone(),
+            members: self.members.clone(),
+            linked: self.linked.clone(),
+        }
+    }
+}
+
+impl PeerView {
+    /// Remembers the peer's answer for a scope, and returns it. Without an answer, it returns the last known view.
+    pub(crate) fn renew(
+        &mut self,
+        scope: &Scope,
+        answer: Option<LocalView>,
+        now: Duration,
+    ) -> Self {
+        let Some(view) = answer else {
+            return Self { view: self.view.select(scope), since: self.since };
+        };
+        if *scope == Scope::Everything {
+            *self = Self { view: view.clone(), since: now };
+        } else {
+            // Only these parts of the answer are shown once the peer is down.
+            self.view.services.extend(view.services.clone());
+            self.view.publishers.extend(view.publishers.clone());
+        }
+        Self { view, since: now }
     }
 }
 

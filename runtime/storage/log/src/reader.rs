@@ -182,6 +182,13 @@ impl Reader {
         Ok(found)
     }
 
+    /// Whether the files have an event of a topic that was stored at this wall time or later. Does not block.
+    pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
+        let events = self.shared.events();
+        !matches!(events.index.locate_stored_since(topic, since_ms), EventLocation::Nothing)
+            || events.archive.files.of_topic(topic).iter().any(|it| since_ms <= it.newest_stored_ms)
+    }
+
     /// When the newest events were stored, in milliseconds of wall time; `None` without events.
     pub fn newest_stored_ms(&self) -> Option<u64> {
         let events = self.shared.events();

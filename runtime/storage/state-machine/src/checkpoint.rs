@@ -23,6 +23,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::id_table::KNOWN_ID_BYTES;
 use crate::losses::LOSSES_MAX;
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
+use crate::readers::Readers;
 use crate::state::StateMachine;
 
 /// The length before a text or a list.
@@ -139,6 +140,7 @@ impl StateMachine {
         if state.group_ids.len() != state.groups.len() {
             return Err(unsound("group names"));
         }
+        state.readers = Readers::new(&state.groups);
         state.quota = quota;
         Ok(state)
     }

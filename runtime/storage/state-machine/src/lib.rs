@@ -56,6 +56,8 @@ mod erasures;
 
 mod group;
 
+mod readers;
+
 mod instances;
 
 mod schemas;

@@ -23,6 +23,7 @@ use crate::losses::{LossRecord, Losses};
 use crate::producers::Producers;
 use crate::purge_points::{PurgePoint, PurgePoints, TopicEnd};
 use crate::quota::Quota;
+use crate::readers::Readers;
 use crate::recent_ids::RecentIds;
 use crate::request_table::RequestTable;
 use crate::schedule::{Schedule, ScheduledTotals};
@@ -65,6 +66,8 @@ pub struct StateMachine {
     pub(crate) erasures: Erasures,
     #[serde(skip)]
     pub(crate) group_ids: Arc<BTreeMap<GroupName, GroupId>>,
+    #[serde(skip)]
+    pub(crate) readers: Readers,
     #[serde(skip)]
     pub(crate) quota: Quota,
 }

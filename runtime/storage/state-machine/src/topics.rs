@@ -9,7 +9,7 @@ use tidings_types::credential::TopicPattern;
 use tidings_types::effect::OffsetRange;
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
-use tidings_types::name::{CredentialName, TopicName};
+use tidings_types::name::{CredentialName, TopicName, topics_shown_as};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 
@@ -50,6 +50,10 @@ impl Topics {
 
     pub(crate) fn get_mut(&mut self, topic: TopicId) -> Option<&mut Topic> {
         self.by_id.get_mut(&topic)
+    }
+
+    pub(crate) fn shown_as<'a>(&'a self, name: &'a str) -> impl Iterator<Item = TopicId> {
+        topics_shown_as(&self.by_name, name).map(|(_, &id)| id)
     }
 
     pub(crate) fn was_removed(&self, topic: TopicId) -> bool {

@@ -1,6 +1,6 @@
 //! Read-only views of the state for operators: topics, groups and single events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
-use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName};
+use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 use tidings_types::schema::{TopicReader, TopicTypes};
@@ -136,11 +136,24 @@ impl StateMachine {
         self.topics.get(id).map(|topic| topic_view(id, topic))
     }
 
+    /// The topic with this name, and then its copies.
+    pub fn topics_shown_as<'a>(&'a self, name: &'a str) -> impl Iterator<Item = TopicId> {
+        self.topics.shown_as(name)
+    }
+
+    /// The groups that read a topic, by id.
+    pub fn readers(&self, topic: TopicId) -> impl Iterator<Item = GroupId> {
+        self.readers.of(topic)
+    }
+
+    /// The groups that read the topic with this name, or a copy of it.
+    pub fn readers_by_name(&self, topic: &str) -> BTreeSet<GroupId> {
+        self.topics_shown_as(topic).flat_map(|topic| self.readers(topic)).collect()
+    }
+
     /// The schemas of a topic, and the groups that read the topic or a copy of it.
     pub fn topic_types(&self, topic: TopicId) -> TopicTypes {
-        let shown = |topic| self.topic_name(topic).map(TopicName::shown);
-        let name = shown(topic);
-        let reads = |group: &&Arc<Group>| group.subscriptions.keys().any(|&it| shown(it) == name);
+        let name = self.topic_name(topic).map(TopicName::shown);
         let reader = |group: &Arc<Group>| {
             let filters =
                 group.filters.select(|it| name.is_some_and(|name| it.topic.includes(name)));
@@ -151,7 +164,8 @@ impl StateMachine {
                 takes_every_type: group.filters.is_empty() || !filters.with_type(None).is_empty(),
             }
         };
-        let readers = self.groups.values().filter(reads).map(reader).collect();
+        let readers = name.into_iter().flat_map(|name| self.readers_by_name(name));
+        let readers = readers.filter_map(|id| self.groups.get(&id)).map(reader).collect();
         TopicTypes { readers, schemas: self.schemas.of(topic).to_vec() }
     }
 
@@ -173,8 +187,26 @@ impl StateMachine {
     }
 
     pub fn group(&self, name: &GroupName) -> Option<GroupView> {
-        let &id = self.group_ids.get(name)?;
+        self.group_by_id(*self.group_ids.get(name)?)
+    }
+
+    pub fn group_by_id(&self, id: GroupId) -> Option<GroupView> {
         self.groups.get(&id).map(|group| self.view(id, group))
+    }
+
+    /// The group with this name, and the groups of the broadcast service with this name.
+    pub fn groups_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = GroupId> {
+        groups_named(&self.group_ids, name).map(|(_, &id)| id)
+    }
+
+    /// The ids of all groups, in order.
+    pub fn group_ids(&self) -> impl ExactSizeIterator<Item = GroupId> {
+        self.groups.keys().copied()
+    }
+
+    /// The members of a group; none if the group does not exist.
+    pub fn members(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+        self.groups.get(&group).into_iter().flat_map(|group| group.members.keys().copied())
     }
 
     /// The name of a group, and the topics that it reads. It costs less than [`StateMachine::group`].

@@ -213,6 +213,11 @@ impl EventReader {
         Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
     }
 
+    /// Whether [`Self::first_stored_since`] can find an event. It reads only memory.
+    pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
+        self.shared.storage().reader.has_stored_since(topic, since_ms)
+    }
+
     /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
     pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
         let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);

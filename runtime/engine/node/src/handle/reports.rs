@@ -3,6 +3,7 @@
 //! The node only reports. `tidings-admin` merges the reports of all nodes, decides which
 //! facts are problems, and words them.
 
+mod scope;
 mod service_tree;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ use crate::shared::Shared;
 use crate::shared::blocked_services::Blockage;
 use crate::shared::service_registry::{ChildState, ServiceState, ServiceStatus};
 
+pub use self::scope::Scope;
 pub use crate::messages::service_summary::ServiceSummary;
 pub use crate::shared::schema_table::SchemaReport;
 pub use crate::time::clock_agreement::{ClockStatus, JUMP_WAIT, TOLERANCE_MS};
@@ -76,7 +78,6 @@ pub struct NodeReport {
     pub halted: BTreeMap<NodeId, String>,
 
     pub log: LogReport,
-    pub schemas: SchemaReport,
     /// The credentials that it has refused or throttled within the last five minutes.
     pub exceeded_shares: Vec<(CredentialName, ShareExceeded)>,
     /// Why the last spans have not reached the OpenTelemetry collector.
@@ -124,6 +125,11 @@ pub struct BlockedThreads {
 impl Reports {
     /// The state of the node. It only reads memory.
     pub fn node(&self) -> NodeReport {
+        self.node_within(&Scope::Everything)
+    }
+
+    /// As [`Reports::node`], with only the services within a scope.
+    pub fn node_within(&self, scope: &Scope) -> NodeReport {
         let shared = &*self.shared;
         let (carrier, wall_ms) = (shared.carrier.as_ref(), shared.clock.wall_ms());
         let blockage = shared.lock_blockage().clone();
@@ -154,10 +160,9 @@ impl Reports {
                 store_error: copy_of(&shared.store_error),
                 store_buffer_bytes: shared.storage().store.buffer_bytes() as u64,
             },
-            schemas: shared.schemas.report(shared.clock.now(), |topic| shared.topic_text(topic)),
             exceeded_shares: shared.shares.refusals(|name| shared.credentials.get(name).is_some()),
             span_export_error: crate::telemetry::spans::export_error(),
-            services: services(shared, &blockage),
+            services: services(shared, &blockage, scope),
             blocked_threads: (SERVICES_SILENT_MAX <= blockage.silent).then(|| BlockedThreads {
                 duration: blockage.silent,
                 handlers: blockage.culprits(),
@@ -169,12 +174,26 @@ impl Reports {
     /// The services of this process, by group.
     pub fn services(&self) -> BTreeMap<String, ServiceSummary> {
         let blockage = self.shared.lock_blockage().clone();
-        services(&self.shared, &blockage)
+        services(&self.shared, &blockage, &Scope::Everything)
     }
 
-    /// The open instances that have had a link to this node since its start. The leader has their reports.
-    pub fn instances(&self) -> BTreeMap<NodeId, LinkedInstance> {
-        self.shared.instances.all()
+    /// An open instance that has had a link to this node since its start. The leader has its report.
+    pub fn instance(&self, id: NodeId) -> Option<LinkedInstance> {
+        self.shared.instances.describe(id)
+    }
+
+    /// The instances whose reports name a group or a topic within a scope.
+    pub fn instances_within(&self, scope: &Scope) -> BTreeSet<NodeId> {
+        let reports = self.shared.instances.reports().into_iter().filter(|(_, report)| {
+            !scope.groups_in(&report.services).is_empty()
+                || !scope.topics_in(&report.publishers).is_empty()
+        });
+        reports.map(|(id, _)| id).collect()
+    }
+
+    /// The mistakes with types and schemas. It visits every topic to which this node has published.
+    pub fn schemas(&self) -> SchemaReport {
+        self.shared.schemas.report(self.shared.clock.now(), |topic| self.shared.topic_text(topic))
     }
 
     /// The retention settings of this node, which apply while it leads.
@@ -212,8 +231,15 @@ impl Reports {
     }
 
     /// The services of this process that have published, and `http` for clients, by topic.
-    pub fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
-        self.shared.topics.publishers()
+    pub fn publishers(&self, scope: &Scope) -> BTreeMap<String, BTreeSet<String>> {
+        match scope {
+            Scope::Everything => self.shared.topics.publishers(),
+            Scope::Groups(_) => BTreeMap::new(),
+            Scope::Topic(name) => {
+                let publishers = self.shared.topics.publishers_of(name);
+                publishers.into_iter().map(|it| (name.to_string(), it)).collect()
+            }
+        }
     }
 
     /// The name of a group, or its id if this node knows no name.
@@ -221,16 +247,16 @@ impl Reports {
         self.shared.groups.name_of(group)
     }
 
-    /// Which events of each group wait, and why. Empty unless this node leads. A large backlog can be a
+    /// Which events of these groups wait, and why. Empty unless this node leads. A large backlog can be a
     /// second old.
-    pub async fn backlogs(&self) -> Result<BTreeMap<GroupId, Backlog>, CallError> {
+    pub async fn backlogs(
+        &self,
+        groups: BTreeSet<GroupId>,
+    ) -> Result<BTreeMap<GroupId, Backlog>, CallError> {
         let shared = Arc::clone(&self.shared);
         self.commands
-            .inspect(move |process| {
-                shared.backlogs.refresh(process, shared.groups.ids(), shared.clock.now())
-            })
-            .await?;
-        Ok(self.shared.backlogs.all())
+            .inspect(move |process| shared.backlogs.describe(process, groups, shared.clock.now()))
+            .await
     }
 
     /// Whether no event of a group is in flight; `None` unless this node leads.
@@ -257,7 +283,11 @@ fn copy_of<T: Clone>(value: &Mutex<T>) -> T {
     value.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-fn services(shared: &Shared, blockage: &Blockage) -> BTreeMap<String, ServiceSummary> {
+fn services(
+    shared: &Shared,
+    blockage: &Blockage,
+    scope: &Scope,
+) -> BTreeMap<String, ServiceSummary> {
     let (now, wall_ms) = (shared.clock.now(), shared.clock.wall_ms());
     let summary = |(group, service): (&GroupName, &ServiceStatus)| {
         let (state, reason) = service.shown();
@@ -276,7 +306,7 @@ fn services(shared: &Shared, blockage: &Blockage) -> BTreeMap<String, ServiceSum
         };
         (group.to_string(), summary)
     };
-    shared.registry.read(|services| services.iter().map(summary).collect())
+    shared.registry.read(|services| scope.groups_in(services).into_iter().map(summary).collect())
 }
 
 fn n_running(service: &ServiceStatus) -> u32 {

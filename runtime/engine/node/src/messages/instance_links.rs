@@ -131,6 +131,17 @@ struct Entry {
     restarts: BTreeSet<GroupName>,
 }
 
+impl Entry {
+    fn describe(&self) -> LinkedInstance {
+        LinkedInstance {
+            incarnation: self.link.incarnation,
+            address: self.link.address.clone(),
+            is_up: self.is_up,
+            report: self.report.clone(),
+        }
+    }
+}
+
 impl InstanceLinks {
     /// Returns the link that the new link replaces, if that is up.
     pub(crate) fn insert(&self, link: &Arc<InstanceLink>) -> Option<Arc<InstanceLink>> {
@@ -205,14 +216,12 @@ impl InstanceLinks {
         self.lock().values().for_each(|entry| entry.link.sender.close(reason));
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<NodeId, LinkedInstance> {
-        let describe = |Entry { link, is_up, report, .. }: &Entry| LinkedInstance {
-            incarnation: link.incarnation,
-            address: link.address.clone(),
-            is_up: *is_up,
-            report: report.clone(),
-        };
-        self.lock().iter().map(|(&id, entry)| (id, describe(entry))).collect()
+    pub(crate) fn describe(&self, instance: NodeId) -> Option<LinkedInstance> {
+        self.lock().get(&instance).map(Entry::describe)
+    }
+
+    pub(crate) fn reports(&self) -> Vec<(NodeId, Arc<InstanceReport>)> {
+        self.lock().iter().filter_map(|(&id, entry)| Some((id, entry.report.clone()?))).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {

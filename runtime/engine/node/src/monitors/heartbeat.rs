@@ -59,7 +59,7 @@ pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport 
         is_ready: instance.instance_checks().iter().all(|check| check.ok),
         is_draining: shared.is_draining(),
         services: reports.services(),
-        publishers: reports.publishers(),
+        publishers: shared.topics.publishers(),
         last_error: shared.last_error(),
     }
 }

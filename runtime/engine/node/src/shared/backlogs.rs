@@ -1,6 +1,6 @@
-//! The newest backlog of each group, which the leader keeps for all callers.
+//! The newest description of each large backlog, which the leader keeps for all callers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,34 +13,39 @@ use tidings_types::id::GroupId;
 const CHEAP_EVENTS_MAX: u64 = 1_000;
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Each backlog with the monotonic time at which it was described. Empty unless this node leads.
+/// Each large backlog with the monotonic time at which it was described.
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs(Mutex<BTreeMap<GroupId, (Duration, Backlog)>>);
 
 impl Backlogs {
-    /// Asks the dispatcher for the backlogs that are due. Runs in the PubSub actor.
-    pub(crate) fn refresh<R>(&self, process: &Process<R>, groups: Vec<GroupId>, now: Duration) {
-        let mut known = self.lock();
-        let mut earlier = std::mem::take(&mut *known);
+    /// The backlogs of these groups; none unless this node leads. Runs in the PubSub actor.
+    pub(crate) fn describe<R>(
+        &self,
+        process: &Process<R>,
+        groups: BTreeSet<GroupId>,
+        now: Duration,
+    ) -> BTreeMap<GroupId, Backlog> {
+        let mut large = self.lock();
         if process.leader() != Leader::This {
-            return;
+            large.clear();
+            return BTreeMap::new();
         }
-        let is_kept = |(at, backlog): &(Duration, Backlog)| {
-            CHEAP_EVENTS_MAX < backlog.n_events && now < *at + INTERVAL
+        large.retain(|_, (at, _)| now < *at + INTERVAL);
+        let describe = |group: GroupId| {
+            if let Some((_, backlog)) = large.get(&group) {
+                return Some((group, backlog.clone()));
+            }
+            let backlog = process.backlog(group)?;
+            if CHEAP_EVENTS_MAX < backlog.n_events {
+                large.insert(group, (now, backlog.clone()));
+            }
+            Some((group, backlog))
         };
-        for group in groups {
-            let kept = earlier.remove(&group).filter(is_kept);
-            let newest = kept.or_else(|| Some((now, process.backlog(group)?)));
-            known.extend(newest.map(|newest| (group, newest)));
-        }
-    }
-
-    pub(crate) fn all(&self) -> BTreeMap<GroupId, Backlog> {
-        self.lock().iter().map(|(group, (_, backlog))| (*group, backlog.clone())).collect()
+        groups.into_iter().filter_map(describe).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, (Duration, Backlog)>> {
-        // After a panic, backlogs are only missing until the next refresh.
+        // After a panic, missing backlogs are described again.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

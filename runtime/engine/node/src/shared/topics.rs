@@ -150,6 +150,11 @@ impl TopicTable {
         self.add_publisher(topic, name.filter(has_room).unwrap_or(UNNAMED_CLIENTS));
     }
 
+    pub(crate) fn publishers_of(&self, name: &TopicName) -> Option<BTreeSet<String>> {
+        let topic = self.id(name)?;
+        self.publishers.read().unwrap_or_else(PoisonError::into_inner).get(&topic).cloned()
+    }
+
     /// The publishers of each topic that still exists.
     pub(crate) fn publishers(&self) -> BTreeMap<String, BTreeSet<String>> {
         let publishers = self.publishers.read().unwrap_or_else(PoisonError::into_inner).clone();

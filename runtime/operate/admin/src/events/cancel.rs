@@ -37,7 +37,7 @@ impl Admin {
     ) -> Result<u32, FindError> {
         self.node.catch_up().await?;
         let topics = match topic {
-            Some(name) => vec![self.find_topic(name).await?.1],
+            Some(name) => vec![self.find_topic(name).await?.id],
             None => {
                 self.node.read_state(|state| state.scheduled().keys().copied().collect()).await?
             }

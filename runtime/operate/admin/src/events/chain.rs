@@ -114,7 +114,7 @@ impl Admin {
         gaps: &mut BTreeSet<String>,
     ) -> Result<Vec<StoredEvent>, FindError> {
         let (deadline, mut found) = (self.node.now() + SEARCH_MAX, Vec::new());
-        let mut spans = self.filled_spans().await?;
+        let mut spans = self.spans().await?;
         // Small topics come first, and leave their time to the large topics.
         spans.sort_by_key(|span| span.end.get() - span.start.get());
         for (n_left, &span) in (1..=spans.len()).rev().zip(&spans) {
@@ -183,7 +183,7 @@ impl Admin {
     }
 
     async fn follow_consequences(&self, chain: &mut Chain) -> Result<(), FindError> {
-        let (deadline, spans) = (self.node.now() + SEARCH_MAX, self.filled_spans().await?);
+        let (deadline, spans) = (self.node.now() + SEARCH_MAX, self.spans().await?);
         let newest_ms = self.newest_stored_ms(&spans).await?;
         let mut gap = "the search for emitted events ran out of time".to_owned();
         for (horizon_ms, horizon) in HORIZONS {
@@ -243,17 +243,14 @@ impl Admin {
     /// When the newest of these events was stored. The clock cannot tell, because it may have been set back.
     async fn newest_stored_ms(&self, spans: &[Span]) -> Result<u64, FindError> {
         let mut newest_ms = 0;
-        for span in spans {
+        for span in spans.iter().rev() {
+            if !self.reader.has_stored_since(span.topic, newest_ms + 1) {
+                continue;
+            }
             let last = self.reader.stored_ms_at(span.topic, Offset::new(span.end.get() - 1));
             newest_ms = newest_ms.max(last.await?.unwrap_or_default());
         }
         Ok(newest_ms)
-    }
-
-    async fn filled_spans(&self) -> Result<Vec<Span>, FindError> {
-        let mut spans = self.spans().await?;
-        spans.retain(|span| span.start < span.end);
-        Ok(spans)
     }
 
     async fn chain_info(

@@ -12,7 +12,8 @@ use tidings_api::{
 use tidings_core::backlog::Backlog;
 use tidings_node::error::{CallError, ReadError};
 use tidings_node::handle::reader::StoredEvent;
-use tidings_state_machine::{EventState, GroupView, StateMachine};
+use tidings_node::handle::reports::Scope;
+use tidings_state_machine::{EventState, StateMachine};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::NextAttempt;
 use tidings_types::layout::dead_letter::DeadLetterKey;
@@ -142,7 +143,8 @@ impl Admin {
             group.settled_as == Some(SettledAs::Unknown) && group.attempt_history.is_empty()
         });
         if !deliveries.is_empty() {
-            let view = self.cluster_view().await?;
+            let groups = deliveries.iter().map(|(_, group)| group.group.clone()).collect();
+            let view = self.view_of(Scope::Groups(groups)).await?;
             for (kind, group) in deliveries {
                 if view.ignores(&group.group, kind) {
                     group.settled_as = Some(SettledAs::ProbablyIgnored);
@@ -183,7 +185,7 @@ impl Admin {
             let mut info =
                 self.group_delivery_info(name, &event_state, attempts_of(group, &attempts));
             if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
-                && let Some(backlog) = self.reports.backlogs().await?.remove(&group)
+                && let Some(backlog) = self.reports.backlogs([group].into()).await?.remove(&group)
             {
                 info.waits_for = self.waits_for(&backlog, found, 0 < info.failed_attempts).await;
             }
@@ -299,9 +301,12 @@ impl Admin {
         let (from_ms, to_ms) = self.handled_between(cause);
         let deadline = self.node.now() + RELATED_SEARCH_MAX;
         let mut spans = self.spans().await?;
+        spans.retain(|span| self.reader.has_stored_since(span.topic, from_ms));
         // Topics to which services of this node publish come first, in case there are too many.
-        let publishers = self.reports.publishers();
-        spans.sort_by_key(|span| !publishers.contains_key(&self.reader.topic_text(span.topic)));
+        spans.sort_by_cached_key(|span| {
+            let name = self.node.publisher().topic_name(span.topic);
+            name.is_none_or(|name| self.reports.publishers(&Scope::Topic(name)).is_empty())
+        });
         let mut n_left = EMITTED_EVENTS_MAX;
         for span in spans {
             let add = |stored: StoredEvent| {
@@ -358,13 +363,11 @@ fn settled_as(attempts: &[AttemptInfo]) -> SettledAs {
 type EventStates = Vec<(GroupId, String, EventState)>;
 
 fn event_states(state: &StateMachine, topic: TopicId, offset: Offset) -> EventStates {
-    let event_state = |group: GroupView| {
-        (group.id, group.name.to_string(), state.event_state(group.id, topic, offset))
+    let event_state = |group| {
+        let (name, _) = state.group_topics(group)?;
+        Some((group, name.to_string(), state.event_state(group, topic, offset)))
     };
-    let reads = |group: &GroupView| {
-        group.subscriptions.iter().any(|subscription| subscription.topic == topic)
-    };
-    state.groups().filter(reads).map(event_state).collect()
+    state.readers(topic).filter_map(event_state).collect()
 }
 
 fn attempts_of(group: GroupId, recorded: &[AttemptRecord]) -> Vec<AttemptInfo> {

@@ -84,6 +84,13 @@ pub(crate) struct Span {
     pub(crate) end: Offset,
 }
 
+impl Span {
+    /// `None` if the topic does not exist.
+    pub(crate) fn of(state: &StateMachine, topic: TopicId) -> Option<Self> {
+        state.topic(topic).map(|TopicView { start, end, .. }| Self { topic, start, end })
+    }
+}
+
 impl Admin {
     /// Finds the newest events before this offset, or the newest of all.
     ///
@@ -149,10 +156,15 @@ impl Admin {
         Ok(SearchPage { events, searched_to: end })
     }
 
-    /// The retained events of all topics.
+    /// The retained events of all topics that have any.
     pub(crate) async fn spans(&self) -> Result<Vec<Span>, CallError> {
-        let span = |topic: TopicView| Span { topic: topic.id, start: topic.start, end: topic.end };
-        self.node.read_state(move |state| state.topics().map(span).collect()).await
+        let query = |state: &StateMachine| {
+            let filled = state.retained().filter(|(_, events)| !events.is_empty());
+            filled
+                .map(|(topic, events)| Span { topic, start: events.start, end: events.end })
+                .collect()
+        };
+        self.node.read_state(query).await
     }
 
     /// Finds an event by its id, within a time limit. [`FindError::NotFound`] means that all events
@@ -191,8 +203,7 @@ impl Admin {
         group: &str,
         stored_ms: u64,
     ) -> Result<Vec<Span>, FindError> {
-        let (topics, mut spans) = (self.topics_of_group(group).await?, self.spans().await?);
-        spans.retain(|span| topics.contains(&span.topic));
+        let mut spans = self.spans_of_group(group).await?;
         for Span { topic, start, end } in &mut spans {
             *end = self.reader.first_stored_since(*topic, *start..*end, stored_ms + 1).await?;
         }
@@ -200,10 +211,11 @@ impl Admin {
     }
 
     /// Empty if no group has this name.
-    async fn topics_of_group(&self, name: &str) -> Result<Vec<TopicId>, CallError> {
+    async fn spans_of_group(&self, name: &str) -> Result<Vec<Span>, CallError> {
         let name = GroupName::new(name).ok();
         let query = move |state: &StateMachine| {
-            Some(state.group_topics(state.group(&name?)?.id)?.1.collect())
+            let subscriptions = state.group(&name?)?.subscriptions;
+            Some(subscriptions.iter().filter_map(|it| Span::of(state, it.topic)).collect())
         };
         Ok(self.node.read_state(query).await?.unwrap_or_default())
     }
@@ -297,7 +309,7 @@ impl Admin {
         mut each: impl FnMut(StoredEvent) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
         let is_late = || deadline <= self.node.now();
-        if is_late() {
+        if !self.reader.has_stored_since(topic, *times.start()) || is_late() {
             return Ok(None);
         }
         let first = self.reader.first_stored_since(topic, start..end, *times.start()).await?;

@@ -2,6 +2,7 @@
 
 use tidings_api::{ForgetInfo, SubscriptionInfo, WaitInfo, printable};
 use tidings_node::handle::reader::{FORGET_SEARCH_BYTES, UnsettledOfType};
+use tidings_node::handle::reports::Scope;
 use tidings_state_machine::GroupView;
 use tidings_types::credential::TopicPattern;
 use tidings_types::filter::EventFilters;
@@ -96,7 +97,7 @@ impl Admin {
         filters: EventFilters,
         dry_run: bool,
     ) -> Result<UnsettledOfType, ForgetError> {
-        let view = self.cluster_view().await.map_err(FindError::from)?;
+        let view = self.view_of(Scope::group(&group.name)).await.map_err(FindError::from)?;
         for filter in filters.iter() {
             let nodes = view.members_with(group, |it| it == filter);
             if !nodes.is_empty() {

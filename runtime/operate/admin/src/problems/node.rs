@@ -10,7 +10,7 @@ use tidings_api::{ProblemInfo, time_text};
 use tidings_link::CertificateStatus;
 use tidings_link::certs::{AUTHORITY, CERTIFICATE};
 use tidings_node::handle::reports::{
-    BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, TOLERANCE_MS,
+    BlockedThreads, ClockStatus, JUMP_WAIT, LogReport, NodeReport, SchemaReport, TOLERANCE_MS,
 };
 use tidings_replica::Replica;
 use tidings_resources::descriptors;
@@ -59,6 +59,7 @@ impl ReplicaFindings {
 pub(crate) fn node_problems(
     node: &NodeReport,
     findings: &ReplicaFindings,
+    schemas: &SchemaReport,
     now_ms: u64,
 ) -> Vec<ProblemInfo> {
     let name = &node.identity.node.to_string();
@@ -75,7 +76,7 @@ pub(crate) fn node_problems(
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
-    problems.extend(schema_problems(&node.schemas));
+    problems.extend(schema_problems(schemas));
     problems.extend(node.exceeded_shares.iter().map(share_exceeded));
     problems.extend(spans_not_exported(name, node));
     problems.extend(node.certificates.iter().flat_map(|it| certificates(name, it, now_ms)));

@@ -1,6 +1,6 @@
 //! How delivery to each group is going: its pauses, and how its handlers are doing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -143,6 +143,11 @@ impl Deliveries {
             record.clear_dispatcher_reports();
             record.attempts = AttemptSummary::default();
         }
+    }
+
+    /// Copies the records of these groups.
+    pub(crate) fn select(&self, groups: &BTreeSet<GroupId>) -> Self {
+        Self(groups.iter().filter_map(|group| Some((*group, self.0.get(group)?.clone()))).collect())
     }
 
     pub(crate) fn summaries(&self, now: Duration) -> Vec<(GroupId, DeliverySummary)> {

@@ -10,7 +10,7 @@ use tidings_api::{
     BlockedHandlerInfo, InstanceInfo, InstanceServiceInfo, InstanceState, UndecodableInfo,
     printable, time_text,
 };
-use tidings_node::handle::reports::ServiceSummary;
+use tidings_node::handle::reports::{Scope, ServiceSummary};
 use tidings_node::lifecycle::instance::{InstanceReport, LinkedInstance};
 use tidings_state_machine::StateMachine;
 use tidings_types::credential::Permissions;
@@ -39,6 +39,21 @@ pub(crate) struct InstanceView {
     pub(crate) publishers: BTreeMap<String, BTreeSet<String>>,
 }
 
+impl InstanceView {
+    /// Copies the part within a scope.
+    pub(super) fn select(&self, scope: &Scope) -> Self {
+        Self {
+            info: self.info.clone(),
+            services: copy(scope.groups_in(&self.services)),
+            publishers: copy(scope.topics_in(&self.publishers)),
+        }
+    }
+}
+
+pub(super) fn copy<V: Clone>(entries: Vec<(&String, &V)>) -> BTreeMap<String, V> {
+    entries.into_iter().map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
 /// An open instance in the replicated state.
 pub(crate) struct OpenInstance {
     id: NodeId,
@@ -51,18 +66,26 @@ pub(crate) struct OpenInstance {
 }
 
 impl OpenInstance {
-    /// All open instances, each with its link among `links`. It only copies, because the node waits meanwhile.
-    pub(crate) fn all(
+    /// The open instances with these ids, and the members of the groups within a scope; for everything, all open
+    /// instances. It only copies, because the node waits meanwhile.
+    pub(crate) fn within(
         state: &StateMachine,
-        mut links: BTreeMap<NodeId, LinkedInstance>,
+        (scope, mut ids): (&Scope, BTreeSet<NodeId>),
+        link_of: impl Fn(NodeId) -> Option<LinkedInstance>,
     ) -> Vec<Self> {
         let mut groups = BTreeMap::<NodeId, Vec<String>>::new();
-        for (group, member, _) in state.memberships().filter(|(_, member, _)| member.is_instance())
-        {
-            let name = state.group_topics(group).map(|(name, _)| name.to_string());
-            groups.entry(member).or_default().extend(name);
+        for group in scope.group_ids(state) {
+            for member in state.members(group).filter(|member| member.is_instance()) {
+                let name = state.group_topics(group).map(|(name, _)| name.to_string());
+                groups.entry(member).or_default().extend(name);
+            }
         }
-        let open = state.instances().map(|(id, instance)| Self {
+        match scope {
+            Scope::Everything => ids.extend(state.instances().map(|(id, _)| id)),
+            Scope::Groups(_) | Scope::Topic(_) => ids.extend(groups.keys()),
+        }
+        let open = ids.into_iter().filter_map(|id| Some((id, state.instance(id)?)));
+        let open = open.map(|(id, instance)| Self {
             id,
             credential: instance.credential.clone(),
             permissions: instance
@@ -71,17 +94,17 @@ impl OpenInstance {
                 .and_then(|it| state.credential(it))
                 .map(|it| it.permissions.clone()),
             groups: groups.remove(&id).unwrap_or_default(),
-            link: links.remove(&id).filter(|link| link.incarnation == instance.incarnation),
+            link: link_of(id).filter(|link| link.incarnation == instance.incarnation),
         });
         open.collect()
     }
 
-    pub(crate) fn view(self) -> InstanceView {
+    pub(crate) fn view(self, scope: &Scope) -> InstanceView {
         let Self { id, credential, permissions, groups, link } = self;
         let no_report = InstanceReport::default();
         let report = link.as_ref().and_then(|link| link.report.as_deref()).unwrap_or(&no_report);
         let InstanceReport { program, last_error, .. } = report;
-        let services = report.services.iter().take(SERVICES_MAX);
+        let services = scope.groups_in(&report.services).into_iter().take(SERVICES_MAX);
         let is_revoked = credential.is_some() && permissions.is_none();
         let permissions = permissions.unwrap_or_default();
         let may_join = |group: &GroupName| credential.is_none() || permissions.may_join(group);
@@ -117,7 +140,7 @@ impl OpenInstance {
         for group in &info.groups {
             services.entry(group.clone()).or_insert_with(member);
         }
-        let publishers = publishers(report, &info.credential, &permissions);
+        let publishers = publishers(report, scope, &info.credential, &permissions);
         InstanceView { info, services, publishers }
     }
 }
@@ -138,6 +161,7 @@ fn service_info((group, service): &(GroupName, ServiceSummary)) -> InstanceServi
 
 fn publishers(
     report: &InstanceReport,
+    scope: &Scope,
     credential: &str,
     permissions: &Permissions,
 ) -> BTreeMap<String, BTreeSet<String>> {
@@ -149,7 +173,8 @@ fn publishers(
         let names = names.map(|name| if name == "program" { credential } else { name.as_str() });
         names.take(SERVICES_MAX).map(str::to_owned).collect()
     };
-    let allowed = report.publishers.iter().filter(|(topic, _)| is_allowed(topic));
+    let allowed =
+        scope.topics_in(&report.publishers).into_iter().filter(|(topic, _)| is_allowed(topic));
     allowed.map(|(topic, services)| (topic.clone(), valid(services))).collect()
 }
 
@@ -220,7 +245,7 @@ mod tests {
             groups: vec!["billing".to_owned()],
             link: Some(LinkedInstance { incarnation, address, is_up: true, report }),
         };
-        instance.view()
+        instance.view(&Scope::Everything)
     }
 
     #[test]

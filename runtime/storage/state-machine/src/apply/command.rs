@@ -357,6 +357,7 @@ fn subscribe(
         });
         let is_new = !found.subscriptions.contains_key(&topic);
         let n_skipped = if is_new { found.subscribe(topic, floor) } else { 0 };
+        state.readers.insert(topic, group);
         has_changed |= is_new;
         let n_events = if start == GroupStart::Replay { floor.get() } else { n_skipped };
         if start != GroupStart::Now && 0 < n_events {

@@ -158,8 +158,12 @@ fn apply_change(
 ) {
     let Change { left, added, matched } = change;
     let found = group_mut(&mut state.groups, group).expect("it was just listed");
-    left.iter().for_each(|&topic| found.leave_topic(topic, &mut state.quota));
+    for &topic in &left {
+        found.leave_topic(topic, &mut state.quota);
+        state.readers.remove(topic, group);
+    }
     for &topic in &added {
+        state.readers.insert(topic, group);
         let events = state.topics.get(topic).expect("a pattern has matched it");
         if topic <= found.last_old_topic && !found.left_topics.contains_key(&topic) {
             found.subscribe(topic, events.end);

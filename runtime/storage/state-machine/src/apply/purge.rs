@@ -67,6 +67,7 @@ pub(super) fn remove_group(
     if !found.members.is_empty() {
         return Err(Refused::GroupInUse { group });
     }
+    found.subscriptions.keys().for_each(|&topic| state.readers.remove(topic, group));
     let owner = SchemaOwner::of_group(&found.name);
     let tick_topic = found.name.tick_topic().ok().and_then(|name| state.topics.id(&name));
     let timer_topic = state.groups.remove(&group).and_then(|it| it.timer_topic(&state.topics));
@@ -134,6 +135,7 @@ pub(super) fn unsubscribe(
     }
     found.seek((topic, state.topics.end(topic)), &state.topics, &mut state.quota)?;
     found.leave_topic(topic, &mut state.quota);
+    state.readers.remove(topic, group);
     if found.state.is_none() {
         found.left_topics.remove(&topic);
     }
@@ -157,6 +159,7 @@ pub(super) fn remove_topic(
     for (&id, group) in state.groups.iter_mut().filter(|(_, it)| it.matched_topics.contains(&topic))
     {
         Arc::make_mut(group).leave_topic(topic, &mut state.quota);
+        state.readers.remove(topic, id);
         effects.push(Effect::GroupChanged(group.snapshot(id, &state.topics)));
     }
     for group in state.groups.values_mut().filter(|it| it.left_topics.contains_key(&topic)) {

@@ -115,10 +115,9 @@ fn served_elsewhere(
     asker: NodeId,
     names: &BTreeSet<GroupName>,
 ) -> Vec<(GroupId, GroupName)> {
-    let instances = shared.instances.all();
     let serves = |member: NodeId, group: &GroupName| {
-        let report = instances.get(&member).and_then(|it| it.report.as_deref());
-        let service = report.and_then(|report| report.services.get(group.as_str()));
+        let report = shared.instances.describe(member).and_then(|it| it.report);
+        let service = report.as_ref().and_then(|report| report.services.get(group.as_str()));
         member != asker
             && (!member.is_instance() || service.is_some_and(|it| it.state == "running"))
     };

@@ -25,8 +25,8 @@ impl Shared {
     /// The tree of the service with this name or group; `None` if it does not run in this process.
     pub(crate) fn service_tree(&self, name: &GroupName) -> Option<ServiceInfo> {
         let group = self.registry.find(name, self.identity.node)?;
-        let services = self.registry.all();
-        Some(self.service_info(&group, services.get(&group)?))
+        let service = self.registry.read(|services| services.get(&group).cloned())?;
+        Some(self.service_info(&group, &service))
     }
 
     fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
