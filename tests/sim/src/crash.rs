@@ -28,12 +28,15 @@ mod node_work;
 
 mod node_subject;
 
+mod archive_subject;
+
 mod bit_flips;
 
 use tidings_log::MemoryDisk;
 use tidings_log::disk::{CrashOutcome, Fault, Survivors};
 use tidings_types::seam::{Rng, SplitMix};
 
+use crate::crash::archive_subject::ArchiveSubject;
 use crate::crash::bit_flips::flip_bits;
 use crate::crash::log_subject::LogSubject;
 use crate::crash::node_subject::NodeSubject;
@@ -44,8 +47,11 @@ pub use crate::crash::summary::{Args, Summary};
 /// Name and constructor of a crash subject.
 type Kind = (&'static str, fn() -> Box<dyn CrashSubject>);
 
-const KINDS: [Kind; 2] =
-    [("log", || Box::new(LogSubject::default())), ("node", || Box::new(NodeSubject::default()))];
+const KINDS: [Kind; 3] = [
+    ("log", || Box::new(LogSubject::default())),
+    ("node", || Box::new(NodeSubject::default())),
+    ("archive", || Box::new(ArchiveSubject::default())),
+];
 
 /// The fault that is injected at a disk call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tidings_checker::history::RunInfo;
-use tidings_types::id::{GroupId, NodeId};
+use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::retention::Retention;
@@ -16,6 +16,9 @@ use crate::workload::{Defect, Workload};
 const SECOND: u64 = 1_000_000;
 /// The first group, which is the stateful one if a run has one.
 pub(crate) const STATEFUL_GROUP: GroupId = GroupId::new(1);
+
+/// The topic that some runs compact.
+pub(crate) const COMPACTED_TOPIC: TopicId = TopicId::new(topic_id(0));
 
 /// Id of the topic with this number.
 pub(crate) const fn topic_id(number: u32) -> u32 {
@@ -36,6 +39,17 @@ const fn flush_bytes(seed: u64) -> usize {
         0 => 512,
         1 => 4 << 10,
         _ => 32 << 10,
+    }
+}
+
+fn random_retention(compacts: bool, rng: &mut SimRng) -> Retention {
+    Retention {
+        age: rng
+            .pick(&[Duration::from_secs(2), Duration::from_secs(9), Duration::MAX])
+            .unwrap_or(Duration::MAX),
+        bytes: rng.pick(&[0, 100_000]).unwrap_or(0),
+        archive_after: if compacts { Duration::from_secs(4) } else { Duration::MAX },
+        ..Retention::FOREVER
     }
 }
 
@@ -104,6 +118,8 @@ pub struct Plan {
     pub(crate) serving: Vec<Vec<usize>>,
     /// When a leader deletes events.
     pub(crate) retention: Retention,
+    /// Whether [`COMPACTED_TOPIC`] keeps only the newest event of each key.
+    pub(crate) compacts: bool,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
     pub(crate) handlers: Handlers,
@@ -222,6 +238,7 @@ impl Plan {
             late_percent: if is_noisy { rng.below(8) } else { 0 },
             late_us: 300_000,
         };
+        let compacts = seed.is_multiple_of(5);
         let is_busy = rng.percent(10);
         let sizes = [96 << 10, 96 << 10, 128 << 10, 256 << 10];
         let n_instances = rng.pick(&[0, 0, 0, 1, 2, 3]).unwrap_or_default();
@@ -255,13 +272,8 @@ impl Plan {
             groups,
             is_stateful: false,
             serving,
-            retention: Retention {
-                age: rng
-                    .pick(&[Duration::from_secs(2), Duration::from_secs(9), Duration::MAX])
-                    .unwrap_or(Duration::MAX),
-                bytes: rng.pick(&[0, 100_000]).unwrap_or(0),
-                ..Retention::FOREVER
-            },
+            retention: random_retention(compacts, rng),
+            compacts,
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
             workload: Workload::random(rng, load_us),
@@ -350,6 +362,7 @@ impl Plan {
             is_stateful: false,
             serving,
             retention: Retention::FOREVER,
+            compacts: false,
             n_workers: 2,
             handlers: Handlers::default(),
             workload: Workload::plain(),

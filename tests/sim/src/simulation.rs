@@ -14,6 +14,8 @@ mod duplicates;
 
 mod finish;
 
+mod gaps;
+
 mod group_admin;
 
 mod handlers;
@@ -63,6 +65,7 @@ pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
 use duplicates::ChosenIds;
+use gaps::StoredEvents;
 use instances::Instances;
 use scheduled::ScheduledEvents;
 use scheduling::Scheduling;
@@ -105,6 +108,7 @@ pub(crate) struct Simulation {
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
     chosen_ids: ChosenIds,
+    stored_events: StoredEvents,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
     stateful: Stateful,
@@ -174,6 +178,7 @@ impl Simulation {
             memberships: BTreeMap::new(),
             n_emitted: 0,
             chosen_ids: ChosenIds::default(),
+            stored_events: StoredEvents::new(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),
             stateful: Stateful::default(),

@@ -150,6 +150,8 @@ counts! {
     trims,
     /// Tasks that change the archive of a replica.
     archive_writes,
+    /// Offsets that are gaps at the end of a run, on each replica.
+    removed_events,
     /// Reads of retained events for a snapshot.
     event_fetches,
     /// Compressed records sections that a replica has accepted.

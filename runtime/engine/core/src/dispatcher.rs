@@ -45,6 +45,8 @@ mod erasure;
 mod event_history;
 mod event_types;
 mod gaps;
+#[cfg(test)]
+mod gaps_test;
 mod group;
 mod group_members;
 mod handler_speed;

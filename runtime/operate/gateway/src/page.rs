@@ -67,6 +67,11 @@ impl Page {
         self.next
     }
 
+    /// The offsets up to `end` have no events, so the next page need not start before it.
+    pub(crate) fn skip_to(&mut self, end: Offset) {
+        self.next = self.next.max(end);
+    }
+
     /// # Panics
     /// If the page is full, or the event precedes the last event.
     pub(crate) fn push(&mut self, offset: Offset, event: &Event) {

@@ -48,6 +48,8 @@ struct Node {
     /// Runs after each page of rows is read, with the number of the page.
     after_page: fn(&mut Self, u32),
     n_pages: u32,
+    /// Runs before the next request for events.
+    before_events: Option<fn(&mut Self)>,
 }
 
 impl Node {
@@ -71,6 +73,7 @@ impl Node {
             n_purges: 0,
             after_page: |_, _| {},
             n_pages: 0,
+            before_events: None,
         };
         node.drive(out);
         Ok(node)
@@ -192,6 +195,9 @@ impl Source for Node {
         topic: TopicId,
         events: Range<Offset>,
     ) -> Result<Exported, BackupError> {
+        if let Some(run) = self.before_events.take() {
+            run(self);
+        }
         if 0 < self.n_purges
             && topic == TOPIC
             && events.start == self.replica.state().retained_start(topic).unwrap()
@@ -463,4 +469,20 @@ fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
     assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
     old.lose("store/rows.redb");
     assert!(Survivor::open(Arc::new(old)).is_err_and(|it| it.to_string().contains("rows.redb")));
+}
+
+/// The events are removed in favour of an event that the first state of the backup does not have.
+#[test]
+fn backup_that_meets_a_compaction_has_the_newer_events() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.before_events = Some(|node| {
+        node.publish("newer", 1);
+        let archive = node.replica.reader().archive();
+        archive.rewrite(TOPIC, Offset::ZERO, |block| block.retain(|_, _| false)).unwrap();
+    });
+    node.backup(&backups, BackupOptions::default()).unwrap();
+    let reader = restored(&backups, 1).unwrap().replica.reader();
+    assert!(reader.read(TOPIC, Offset::ZERO, 1).unwrap()[0].is_gap());
+    let last = Offset::new(40);
+    assert_eq!(reader.read(TOPIC, last, 1).unwrap()[0].event(last).unwrap().id(), "newer0");
 }

@@ -137,6 +137,9 @@ mod faults_test;
 #[cfg(test)]
 mod archive_test;
 
+#[cfg(test)]
+mod compaction_test;
+
 pub use archive::Archive;
 pub use archive_file::ArchiveFile;
 pub use archive_index::TopicStarts;

@@ -1,5 +1,6 @@
 //! Which events retention deletes, and when the log is purged.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use tidings_types::effect::{CommandReply, Effect, Refused};
@@ -10,7 +11,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::retention::{FOREVER, Retention, TopicRetention};
+use tidings_types::retention::{EventsSize, FOREVER, Retention, TopicRetention};
 
 use crate::losses::LossCause;
 use crate::naive_test::records;
@@ -386,4 +387,54 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
     assert_eq!(state.purged(), state.applied());
     let first_start = Command::join(GroupId::new(1), NodeId::new(1), Incarnation::new(0), 0);
     assert_eq!(command(&mut state, first_start), Ok(CommandReply::Done));
+}
+
+#[test]
+fn old_events_are_archived_if_their_copies_fit() {
+    let (mut state, age) = (two_topics(), Duration::from_millis(LATER_MS / 2));
+    checkpoint(&mut state);
+    assert_eq!(state.due_archiving(age, LATER_MS, u64::MAX), None, "there are no events");
+    let points = [2, 5].map(|n_events| {
+        assert!(!state.lacks_purge_point(age, LATER_MS));
+        publish(&mut state, TOPIC, n_events);
+        assert!(state.lacks_purge_point(age, LATER_MS));
+        checkpoint(&mut state)
+    });
+    assert_eq!(state.due_archiving(age, LATER_MS / 3, u64::MAX), None);
+    let due = [1, 4, 5].map(|n_spare| state.due_archiving(age, LATER_MS, n_spare * SECTION_BYTES));
+    assert_eq!(due, [None, Some(points[0]), Some(points[1])]);
+}
+
+#[test]
+fn limits_count_archived_events_with_their_new_size() {
+    let mut state = two_topics();
+    publish(&mut state, OTHER, 20);
+    let index = checkpoint(&mut state);
+    publish(&mut state, OTHER, 2);
+    command(&mut state, Command::Purge { index }).unwrap();
+    let measure = |_, offsets: Range<Offset>| {
+        let n_events = offsets.end.since(offsets.start);
+        let uncompressed_bytes = n_events * SECTION_BYTES;
+        Some(EventsSize { n_events, stored_bytes: uncompressed_bytes / 4, uncompressed_bytes })
+    };
+    let sizes = state.due_archived_sizes(measure);
+    command(&mut state, Command::ShrinkTopics(sizes)).unwrap();
+    assert_eq!(state.topic(OTHER).unwrap().n_bytes, 7 * SECTION_BYTES);
+    assert_eq!(state.due_archived_sizes(measure), []);
+    trim(&mut state, by_size(6));
+    assert_eq!(starts(&state), [0, 4]);
+}
+
+#[test]
+fn compacted_topic_has_only_its_own_limits() {
+    let mut state = two_topics();
+    let compacted = TopicRetention { compacts: true, ..TopicRetention::default() };
+    set(&mut state, TOPIC, compacted);
+    publish(&mut state, TOPIC, 10);
+    ack(&mut state, 0, 4);
+    trim(&mut state, Retention { bytes: 1, ..Retention::NONE });
+    assert_eq!(state.compaction_horizons(), [(TOPIC, Offset::ZERO..Offset::new(4))].into());
+    set(&mut state, TOPIC, TopicRetention { age: Some(Duration::ZERO), ..compacted });
+    trim(&mut state, Retention::FOREVER);
+    assert_eq!(starts(&state), [4, 0]);
 }

@@ -11,7 +11,7 @@ use crate::crash::summary::{Args, Summary, guarded};
 
 /// Number of bits flipped per file, one at a time.
 const FLIPS_PER_FILE: u64 = 64;
-const FOLDERS: [&str; 4] = ["", "log", "ckpt/0", "store"];
+const FOLDERS: [&str; 5] = ["", "log", "ckpt/0", "store", "archive"];
 
 /// Flips one bit at a time, each on a new copy of the disk after a complete run.
 pub(crate) fn flip_bits(

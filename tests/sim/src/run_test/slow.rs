@@ -52,6 +52,7 @@ fn every_situation_occurs() {
         ("ignored", stats.ignored, 100),
         ("routed_by_type", stats.routed_by_type, 10),
         ("forgotten_types", stats.forgotten_types, 1),
+        ("removed_events", stats.removed_events, 100),
         ("reloads", stats.reloads, 100),
         ("beyond_tracked_pool", stats.beyond_tracked_pool, 10),
         ("at_concurrency_limit", stats.at_concurrency_limit, 100),

@@ -8,11 +8,12 @@ use tidings_types::effect::CommandReply;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::name::TopicName;
+use tidings_types::retention::TopicRetention;
 
 use crate::credentials::create_credential;
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::Caller;
-use crate::plan::{Plan, STATEFUL_GROUP, group_name, topic_id, topic_name};
+use crate::plan::{COMPACTED_TOPIC, Plan, STATEFUL_GROUP, group_name, topic_id, topic_name};
 use crate::simulation::{MS, Simulation};
 use crate::workload::EventType;
 
@@ -66,10 +67,15 @@ impl Admin {
         let private = (0 < plan.forbidden_percent).then(|| Command::CreateTopic {
             name: TopicName::new("private").expect("the name is valid"),
         });
+        let compaction = plan.compacts.then(|| Command::SetRetention {
+            topic: COMPACTED_TOPIC,
+            retention: TopicRetention { compacts: true, ..TopicRetention::default() },
+        });
         let todo = credentials
             .chain(topics)
             .chain(groups)
             .chain(private)
+            .chain(compaction)
             .map(AdminRequest::Command)
             .collect();
         Self {

@@ -253,6 +253,9 @@ impl Simulation {
     }
 
     fn record_block(&mut self, node: u32, block: &Block, from: Offset) {
+        if block.is_gap() {
+            return self.record_gap(node, block, from);
+        }
         let topic = block.offset_range.topic.get();
         for (event, offset) in
             block.records.events().flatten().zip(block.offset_range.first.get()..)

@@ -119,6 +119,7 @@ impl Simulation {
         events.iter().for_each(|&event| self.stateful.model.store(event));
         self.check_stored_once(accepted.offset_range, &events);
         self.events_appended(accepted, records);
+        self.remember_events(accepted.offset_range, &accepted.records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
 

@@ -869,6 +869,13 @@ impl World {
         }
     }
 
+    /// Later reads find gaps instead of these events.
+    pub(super) fn remove_events(&mut self, topic: TopicId, is_removed: impl Fn(u64) -> bool) {
+        let blocks = self.log.get_mut(&topic).unwrap();
+        *blocks =
+            blocks.drain(..).flat_map(|it| it.retain(|at, _| !is_removed(at.get()))).collect();
+    }
+
     /// Replies to a read, sometimes with a failure.
     pub(super) fn reply_to_read(&mut self, may_fail: bool) {
         let Some(read @ EventRead { topic, from, .. }) = self.reads.pop_front() else { return };

@@ -66,11 +66,13 @@ async fn search(
 /// Reads until the page is full or the topic ends. The number of events per read adapts to their
 /// size, so that ten thousand events of one mebibyte are never in memory together.
 async fn fill(api: &Api, name: &TopicName, mut page: Page) -> Result<Page, Problem> {
+    let end = api.handle().reader().topic(name).await?.end;
     let mut n_step = READ_EVENTS_FIRST;
     while !page.is_full() {
         let n_events = n_step.min(page.n_left());
         let events = api.admin().read(name, page.next(), n_events).await?;
         if events.is_empty() {
+            page.skip_to(end);
             break;
         }
         let n_bytes: usize = events.iter().map(|(_, event)| event.encoded_bytes()).sum();

@@ -14,6 +14,7 @@ use tidings_types::offset::Offset;
 use tokio::time::{Instant, sleep};
 
 mod clocks;
+mod compaction;
 mod dead_letters;
 mod delivery;
 mod ignored;

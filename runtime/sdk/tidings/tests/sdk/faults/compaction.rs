@@ -1,0 +1,59 @@
+//! A compacted topic on a whole node: its size, its readers, and the groups that replay it.
+
+use super::*;
+
+/// Its state has the numbers of a key.
+struct Lister;
+
+impl Service for Lister {
+    const GROUP: &'static str = "lister";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::dose)
+    }
+}
+
+impl Stateful for Lister {
+    type State = Vec<u32>;
+}
+
+impl Lister {
+    async fn dose(&mut self, numbers: &mut Vec<u32>, dose: Dose, _: &mut Cx) -> Handled {
+        numbers.push(dose.number);
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
+    let node = TestNode::start(drinkers(&Journal::default())).await;
+    let topic = TopicName::new("doses").unwrap();
+    for who in ["ann", "bob"] {
+        let versions: Vec<_> = (100..200).map(|number| dose(who, number)).collect();
+        node.publisher().publish_all(&versions).await.unwrap();
+    }
+    node.wait_until_settled("drinkers").await;
+    let changed = node.admin().change_retention(&topic, |it| it.compacts = true, false).await;
+    let before = changed.unwrap().topic;
+    purge(&node).await;
+    sleep(15.secs()).await;
+    let after = node.admin().topic(&topic).await.unwrap();
+    assert_eq!((after.start, after.end, after.events), (0, 200, 2));
+    assert!(after.bytes < before.bytes / 4, "{after:?}");
+    assert_eq!(node.published::<Dose>().await, [dose("ann", 199), dose("bob", 199)]);
+    let removed = node.admin().delivery_history_at(&topic, Offset::new(5), false).await;
+    assert!(removed.unwrap_err().to_string().contains("compacted"));
+
+    let (stopped, journal) = (node.crash().await, Journal::default());
+    let for_workers = journal.clone();
+    let services = TestNode::builder()
+        .service(|| Lister)
+        .service(move || Fixed { journal: for_workers.clone() });
+    let node = services.start_on(stopped).await;
+    node.wait_until_settled("broken").await;
+    node.wait_until_settled("lister").await;
+    assert_eq!(journal.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [199, 199]);
+    assert_eq!(node.state::<Lister>("bob").await, Some(vec![199]));
+    let problems = node.admin().overview().await.unwrap().problems;
+    assert!(problems.iter().all(|it| !it.kind.starts_with("events_")), "{problems:?}");
+}

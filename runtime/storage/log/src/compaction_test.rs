@@ -1,0 +1,183 @@
+//! Compressed archive files, gaps, and compaction.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use tidings_types::effect::OffsetRange;
+use tidings_types::event::NewEvent;
+use tidings_types::id::{ProducerId, Sequence, TopicId};
+use tidings_types::layout::records::{Records, RecordsBuilder};
+use tidings_types::offset::Offset;
+use tidings_types::seam::{Rng, SplitMix};
+
+use crate::archive_index::{self, DIR};
+use crate::disk::{CrashOutcome, Survivors};
+use crate::support_test::{index, start};
+use crate::{ArchiveFile, Block, Compactor, Disk, MemoryDisk, ReadError, Reader};
+
+const TOPIC: TopicId = TopicId::new(1);
+
+fn open(disk: &MemoryDisk) -> Reader {
+    start(disk).unwrap().log.reader()
+}
+
+/// Stores a file with blocks of five events. The id of an event is its offset, and the key 0 stands for no key.
+fn store(reader: &Reader, offsets: Range<u64>, mut key_at: impl FnMut(u64) -> u64) {
+    let blocks = offsets.step_by(5).map(|first| {
+        let mut builder = RecordsBuilder::with_capacity(0);
+        for offset in first..first + 5 {
+            let (id, key) = (&offset.to_string(), key_at(offset).to_string());
+            let (key, payload) = (key.trim_start_matches('0').as_bytes(), &[7; 200]);
+            builder.push(&NewEvent { id, kind: "t.v1", key, time_ms: 5, headers: b"", payload });
+        }
+        let records =
+            Records::parse(builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0))).unwrap();
+        let offset_range = OffsetRange { topic: TOPIC, first: Offset::new(first), n_events: 5 };
+        Block { offset_range, index: index(first), at: 9, stored_ms: first, records }
+    });
+    reader.archive().store(&blocks.collect::<Vec<_>>()).unwrap();
+}
+
+fn step(compactor: &mut Compactor, reader: &Reader, horizon: u64) -> Result<bool, ReadError> {
+    compactor.step(&reader.archive(), &[(TOPIC, Offset::ZERO..Offset::new(horizon))].into())
+}
+
+/// Returns the number of steps.
+fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
+    let (mut compactor, mut n_steps) = (Compactor::default(), 0);
+    while step(&mut compactor, reader, horizon)? {
+        n_steps += 1;
+    }
+    Ok(n_steps)
+}
+
+/// The offsets that have events. Each event must have kept its place in the log.
+fn kept(reader: &Reader) -> Vec<u64> {
+    let (mut kept, mut next) = (Vec::new(), Offset::ZERO);
+    while let Some(block) = reader.read(TOPIC, next, 1).unwrap().pop() {
+        assert_eq!(block.offset_range.first, next);
+        for (offset, event) in block.events() {
+            assert_eq!(event.id(), offset.to_string());
+            assert_eq!((block.index.get(), block.at), (offset.get() / 5 * 5, 9));
+            kept.push(offset.get());
+        }
+        next = block.end();
+    }
+    kept
+}
+
+/// Sixty events in three files. Three keys take turns, and the offsets 7 and 37 have no key.
+fn three_files(disk: &MemoryDisk) -> Reader {
+    let reader = open(disk);
+    for first in [0, 20, 40] {
+        store(&reader, first..first + 20, |at| if at % 30 == 7 { 0 } else { 1 + at % 3 });
+    }
+    reader
+}
+
+#[test]
+fn newest_keyless_and_unsettled_events_stay() {
+    let disk = MemoryDisk::new();
+    let reader = three_files(&disk);
+    compact(&reader, 56).unwrap();
+    assert_eq!(kept(&reader), [7, 37, 53, 54, 55, 56, 57, 58, 59]);
+    assert_eq!(disk.list(DIR).unwrap().len(), 1, "small files are joined");
+    let since = reader.first_stored_since(TOPIC, 20).unwrap().unwrap();
+    assert!((8..=37).contains(&since.get()), "{since}");
+    disk.crash();
+    assert_eq!(compact(&open(&disk), 57).unwrap(), 0, "one event does not pay for a pass");
+}
+
+#[test]
+fn seek_during_a_pass_keeps_the_events_that_are_left() {
+    let (reader, mut compactor) = (three_files(&MemoryDisk::new()), Compactor::default());
+    while kept(&reader).len() == 60 {
+        assert!(step(&mut compactor, &reader, 60).unwrap());
+    }
+    while step(&mut compactor, &reader, 10).unwrap() {}
+    assert!(kept(&reader).into_iter().eq([7].into_iter().chain(20..60)));
+}
+
+/// There are more keys than one pass can index.
+#[test]
+fn hundred_versions_of_each_key_take_little_more_than_the_newest() {
+    const N_KEYS: u64 = 20;
+    let (reader, mut rng, mut newest) =
+        (open(&MemoryDisk::new()), SplitMix::new(1), BTreeMap::new());
+    for first in (0..100 * N_KEYS).step_by(50) {
+        store(&reader, first..first + 50, |offset| {
+            let key = 1 + rng.below(N_KEYS);
+            newest.insert(key, offset);
+            key
+        });
+        compact(&reader, first + 50).unwrap();
+        let kept = kept(&reader);
+        assert!(newest.values().all(|offset| kept.contains(offset)));
+        assert!(kept.len() <= 2 * newest.len(), "{kept:?}");
+    }
+}
+
+#[test]
+fn crash_at_every_change_of_a_compaction_leaves_valid_files() {
+    const KEPT: [u64; 5] = [7, 37, 57, 58, 59];
+    let before = MemoryDisk::new();
+    three_files(&before);
+    for n_changes in 0.. {
+        for names in [Survivors::Nothing, Survivors::Some, Survivors::All] {
+            let disk = before.durable_copy();
+            let reader = open(&disk);
+            disk.fail_after(n_changes);
+            let is_complete = compact(&reader, 60).is_ok();
+            disk.crash_as(CrashOutcome { bytes: Survivors::Torn, names, seed: n_changes });
+            let reader = open(&disk);
+            let survivors = kept(&reader);
+            if is_complete {
+                assert_eq!(survivors, KEPT);
+                return assert!(15 < n_changes);
+            }
+            assert!(KEPT.iter().all(|offset| survivors.contains(offset)));
+            compact(&reader, 60).unwrap();
+            assert_eq!((kept(&reader), disk.list(DIR).unwrap().len()), (KEPT.to_vec(), 1));
+        }
+    }
+}
+
+/// The receiver may have its other events from a replica that has other gaps.
+#[test]
+fn export_has_exactly_the_requested_offsets() {
+    let reader = three_files(&MemoryDisk::new());
+    compact(&reader, 60).unwrap();
+    for (first, end, n_events) in [(3, 40, 2), (10, 20, 0), (58, 60, 2)] {
+        let file = reader.export(TOPIC, Offset::new(first)..Offset::new(end), usize::MAX).unwrap();
+        let name = ArchiveFile::parse(file.bytes().clone()).unwrap().0.name();
+        assert_eq!((name.first.get(), name.end.get(), name.n_events), (first, end, n_events));
+    }
+}
+
+/// The chunk is damaged after the first read, so only a reader that does not decompress it again gets to its end.
+#[test]
+fn small_reads_decompress_a_chunk_once() {
+    let disk = MemoryDisk::new();
+    let reader = open(&disk);
+    store(&reader, 0..5, |_| 1);
+    compact(&reader, 5).unwrap();
+    let [name] = reader.archive().files()[..] else { panic!() };
+    assert!(name.n_bytes < name.uncompressed_bytes);
+    assert!(reader.read(TOPIC, Offset::ZERO, 1).unwrap()[0].is_gap());
+    assert!(disk.flip(&archive_index::path(reader.cluster(), name), 8 * name.n_bytes - 1));
+    assert!(reader.read(TOPIC, Offset::new(4), 1).is_ok());
+    assert!(reader.read(TOPIC, Offset::new(4), 1).is_err());
+}
+
+#[test]
+fn wrong_uncompressed_size_is_refused() {
+    let reader = three_files(&MemoryDisk::new());
+    let file = reader.export(TOPIC, Offset::ZERO..Offset::new(5), 1).unwrap();
+    for (n_bytes, why) in [(u32::MAX, "exceeds the limit"), (9, "cannot be decompressed")] {
+        let mut bytes = file.bytes().to_vec();
+        bytes[44..48].copy_from_slice(&n_bytes.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[8..48]);
+        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+        assert!(ArchiveFile::parse(bytes.into()).unwrap_err().why.ends_with(why));
+    }
+}
