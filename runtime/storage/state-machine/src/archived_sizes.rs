@@ -58,5 +58,10 @@ impl StateMachine {
         topic.n_removed = end.since(topic.start).saturating_sub(n_events);
         let bytes_from = |offset| sum_from(offset, |size| size.stored_bytes);
         topic.spans.shrink(topic.start, (end, purged.n_bytes), bytes_from);
+        // Without gaps, the known sizes are exact.
+        if 0 < topic.n_removed {
+            let bytes_from = |offset| sum_from(offset, |size| size.uncompressed_bytes);
+            topic.spans.set_uncompressed(topic.start, end, bytes_from);
+        }
     }
 }

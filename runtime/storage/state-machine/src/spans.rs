@@ -107,7 +107,8 @@ impl Spans {
         let older = self.oldest_first.remove(idx);
         let merged = self.oldest_first.get_mut(idx).expect("it was one of a pair");
         merged.oldest_ms = older.oldest_ms;
-        merged.uncompressed_bytes += older.uncompressed_bytes;
+        merged.uncompressed_bytes =
+            merged.uncompressed_bytes.saturating_add(older.uncompressed_bytes);
     }
 
     /// Deletes the spans that end at this offset or before it.
@@ -134,6 +135,20 @@ impl Spans {
                 *n_bytes = measured.min(next_bytes.saturating_sub(1)).max(*n_bytes);
             }
             next_bytes = next_bytes.min(*n_bytes);
+        }
+    }
+
+    /// Replaces the uncompressed sizes of the spans between `start` and `end`. `bytes_from` gives that size from an
+    /// offset to `end`.
+    pub(crate) fn set_uncompressed(
+        &mut self,
+        mut start: Offset,
+        end: Offset,
+        bytes_from: impl Fn(Offset) -> u64,
+    ) {
+        for span in self.oldest_first.iter_mut().take_while(|span| span.end <= end) {
+            span.uncompressed_bytes = bytes_from(start) - bytes_from(span.end);
+            start = span.end;
         }
     }
 

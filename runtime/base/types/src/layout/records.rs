@@ -502,8 +502,7 @@ impl Event {
     }
 
     pub fn kind(&self) -> &str {
-        str::from_utf8(self.part(self.id_end, self.kind_end))
-            .expect("validated by EventHead")
+        str::from_utf8(self.part(self.id_end, self.kind_end)).expect("validated by EventHead")
     }
 
     /// Whether the event has this type. This is faster than a comparison with [`kind`](Self::kind).

@@ -39,6 +39,7 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     sleep(15.secs()).await;
     let after = node.admin().topic(&topic).await.unwrap();
     assert_eq!((after.start, after.end, after.events), (0, 200, 2));
+    assert!(after.uncompressed_bytes < before.uncompressed_bytes / 50, "{after:?}");
     assert!(after.bytes < before.bytes / 4, "{after:?}");
     assert_eq!(node.published::<Dose>().await, [dose("ann", 199), dose("bob", 199)]);
     let removed = node.admin().delivery_history_at(&topic, Offset::new(5), false).await;
