@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::id::NodeId;
-use tidings_types::limits::{DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT};
+use tidings_types::limits::{
+    DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
+};
 
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
@@ -208,6 +210,9 @@ pub struct RetentionConfig {
     /// Older events move from the log to the archive, where they are compressed better, and can be compacted.
     #[serde(with = "value")]
     pub archive_after: Duration,
+    /// The time in which the bytes of an erasure leave the files of a node. A wipe begins after half of it.
+    #[serde(with = "value")]
+    pub wipe_within: Duration,
 }
 
 /// Logging of the process.
@@ -564,7 +569,13 @@ impl Default for DeliveryConfig {
 impl Default for RetentionConfig {
     fn default() -> Self {
         let week = 7 * DAY;
-        Self { age: week, bytes: 0, idle_group: week, archive_after: Duration::from_secs(3_600) }
+        Self {
+            age: week,
+            bytes: 0,
+            idle_group: week,
+            archive_after: Duration::from_secs(3_600),
+            wipe_within: WIPE_WITHIN,
+        }
     }
 }
 

@@ -139,6 +139,8 @@ pub const CHECKPOINT_EVERY_BYTES: u64 = 128 * MIB as u64;
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay before the next checkpoint is proposed if one could not be written.
 pub const CHECKPOINT_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The default time in which the bytes of an erasure leave the files of a node.
+pub const WIPE_WITHIN: Duration = Duration::from_secs(3_600);
 /// The write buffer of the store is flushed at this size.
 pub const STORE_FLUSH_BYTES: usize = 32 << 20;
 /// With this many bytes in the write buffer of its store, a follower takes no more entries. From half

@@ -6,7 +6,7 @@ pub mod scheduled;
 
 use tidings_log::disk::Disk;
 use tidings_log::{Block, Reader};
-use tidings_replica::{self as replica, DiskTask, Written};
+use tidings_replica::{self as replica, DiskTask, WipeError, Written};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::offset::Offset;
@@ -72,7 +72,10 @@ impl TaskResult {
             Done::Replica(
                 _,
                 Some(
-                    Written::Checkpoint(Err(_)) | Written::Archive(Err(_)) | Written::Store(Err(_))
+                    Written::Checkpoint(Err(_))
+                        | Written::Archive(Err(_))
+                        | Written::Store(Err(_))
+                        | Written::Wipe(Err(_))
                 )
             ) | Done::EventsRead(_, ReadResult::Failed(_))
                 | Done::StoreRead(StoreResult { rows: Err(_), .. })
@@ -83,7 +86,11 @@ impl TaskResult {
     /// The error after which the driver must end the process, and must not pass this result on.
     pub const fn fatal_error(&self) -> Option<&StoreError> {
         match self.written() {
-            Some(Written::Store(Err(error @ StoreError::SyncFailed { .. }))) => Some(error),
+            Some(Written::Store(Err(error)) | Written::Wipe(Err(WipeError::Store(error))))
+                if matches!(error, StoreError::SyncFailed { .. }) =>
+            {
+                Some(error)
+            }
             _ => None,
         }
     }

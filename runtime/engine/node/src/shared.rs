@@ -109,6 +109,8 @@ pub(crate) struct Shared {
     pub(crate) archive_error: Mutex<Option<String>>,
     /// Why the last write to the store, or the last check of its file, has failed.
     pub(crate) store_error: Mutex<Option<String>>,
+    /// Why the last step of a wipe has failed.
+    pub(crate) wipe_error: Mutex<Option<String>>,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) credentials: CredentialTable,
@@ -147,6 +149,7 @@ pub(crate) struct Shared {
     /// Whether the log has the events that ran when the last process crashed.
     pub(crate) is_crash_reported: watch::Sender<bool>,
     pub(crate) retention: Retention,
+    pub(crate) wipe_within: Duration,
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
     pub(crate) is_drained: AtomicBool,

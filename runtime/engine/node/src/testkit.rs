@@ -17,7 +17,7 @@ use tidings_replica::{RecoveredLog, Replica as ReplicaCore, ReplicaOptions, Step
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
+use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, WIPE_WITHIN};
 use tidings_types::offset::LogIndex;
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
@@ -154,6 +154,7 @@ impl TestCore {
             poison_events: Vec::new(),
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             retention: Retention::FOREVER,
+            wipe_within: WIPE_WITHIN,
             carrier: network.as_ref().map(|network| network.carrier(node)),
             timeout_factor: network.is_some().then_some(timeout_factor),
         };

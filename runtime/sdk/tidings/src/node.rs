@@ -338,7 +338,7 @@ async fn start_node(
     services: Vec<ServiceSpec>,
     extensions: Vec<Extension>,
 ) -> Result<(RunningNode, Arc<Admin>)> {
-    let RetentionConfig { age, bytes, idle_group, archive_after } = config.retention;
+    let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within } = config.retention;
     let node = config.node.id;
     let cluster = &config.cluster;
     let cluster = cluster.own_address(node).map(|address| ClusterOptions {
@@ -357,6 +357,7 @@ async fn start_node(
         drain_timeout: config.node.drain_timeout,
         payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),
         retention: Retention { age, bytes, idle_group, archive_after },
+        wipe_within,
         scrub_interval: config.node.scrub_interval,
         observer: Arc::<Recorder>::clone(&recorder),
         ..NodeOptions::new(&config.node.data_dir)

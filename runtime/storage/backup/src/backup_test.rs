@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_log::{
-    Disk, Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, Writer,
+    ArchiveFile, Disk, Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, Writer,
 };
 use tidings_replica::{
     CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
     StateExport, StepTime,
 };
 use tidings_store::WriteBatch;
+use tidings_types::erasure::{ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
@@ -147,8 +148,8 @@ impl Node {
         let (reader, mut content) = (self.replica.reader(), Vec::new());
         for (topic, events) in self.replica.state().retained() {
             for offset in (events.start.get()..events.end.get()).map(Offset::new) {
-                let event = reader.read(topic, offset, 1).unwrap()[0].event(offset).unwrap();
-                content.push((topic, offset.get(), event.id().to_owned()));
+                let event = reader.read(topic, offset, 1).unwrap()[0].event(offset);
+                content.extend(event.map(|event| (topic, offset.get(), event.id().to_owned())));
             }
         }
         (content, self.all_rows())
@@ -221,7 +222,7 @@ fn section(id: &str, is_scheduled: bool) -> Bytes {
     records.push(&NewEvent {
         id,
         kind: "t.v1",
-        key: b"",
+        key: id.as_bytes(),
         time_ms: u64::MAX,
         headers: b"",
         payload: &[7; 500],
@@ -443,12 +444,13 @@ fn rows_that_change_during_a_backup_are_restored_as_of_its_state() {
 }
 
 #[test]
-fn backup_fails_if_a_purge_deletes_the_entries_that_have_changed_its_rows() {
+fn backup_starts_again_if_a_purge_deletes_the_entries_that_have_changed_its_rows() {
     let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
     node.schedule("old", 5);
     node.after_page = |node, number| {
-        if number == 1 {
-            node.schedule("new", 1);
+        // The next page shows that the entry is missing, so each attempt reads two pages.
+        if number < 12 && number % 2 == 1 {
+            node.schedule(&format!("new{number}-"), 1);
             node.publish("filler", 80);
             node.purge();
         }
@@ -485,4 +487,34 @@ fn backup_that_meets_a_compaction_has_the_newer_events() {
     assert!(reader.read(TOPIC, Offset::ZERO, 1).unwrap()[0].is_gap());
     let last = Offset::new(40);
     assert_eq!(reader.read(TOPIC, last, 1).unwrap()[0].event(last).unwrap().id(), "newer0");
+}
+
+/// The node has not wiped its files, and the directory has files from before the erasure.
+#[test]
+fn backup_and_recovery_have_no_erased_events() {
+    let count_events = |disk: &MemoryDisk, dir: &str| -> u64 {
+        let read = |name| disk.bytes(&format!("{dir}/{name}")).unwrap().into();
+        let files = disk.list(dir).unwrap().into_iter().map(read);
+        files.map(|bytes| ArchiveFile::parse(bytes).unwrap().0.name().n_events).sum()
+    };
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.backup(&backups, KEEP_ONE).unwrap();
+    let old_files = backups.list("events").unwrap();
+    node.publish("c", 2);
+    let keys = [KeyDigest::of(b"a3"), KeyDigest::of(b"c1")].into();
+    let (scope, through) = (ErasureScope { keys, topics: None }, node.replica.state().applied());
+    node.command(Command::Erase { scope, through, is_urgent: false });
+    node.command(Command::Checkpoint);
+    node.n_pages = 0;
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!((count_events(&backups, "events"), node.content().0.len()), (40, 40));
+    assert!(0 < node.n_pages, "the rows of the earlier backup may have erased data");
+    let files = backups.list("events").unwrap();
+    assert_eq!(old_files.iter().filter(|name| !files.contains(name)).count(), 1);
+    assert_eq!(restored(&backups, 2).unwrap().content(), node.content());
+
+    let disk = MemoryDisk::new();
+    let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
+    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    assert_eq!(count_events(&disk, "archive"), 40);
 }

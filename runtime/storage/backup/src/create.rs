@@ -4,16 +4,17 @@
 //! taken, which no longer retains them. The next pass copies only the events that were published meanwhile.
 //! A newer state is also taken after gaps were copied: compaction may have removed their events in favour of events, or
 //! because of acks, that the older state does not have.
+//!
+//! A file of an earlier backup that has erased events stays with that backup. The new backup gets a copy without them.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 
-use bytes::Bytes;
-use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Identity};
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter, Identity};
 use tidings_replica::{CommitMark, StateExport};
 use tidings_state_machine::StateMachine;
 use tidings_types::id::TopicId;
-use tidings_types::offset::Offset;
+use tidings_types::offset::{LogIndex, Offset};
 
 use crate::directory::{BackupDirectory, ManifestName};
 use crate::error::{BackupError, invalid};
@@ -70,8 +71,16 @@ pub fn create<S: Source>(
         .filter(|name| !options.is_full && directory.has_events(name));
     let number = names.last().map_or(1, |name| name.number + 1);
     let rows = RowCopy::new(directory, base.as_ref(), options.is_full);
-    let mut copy =
-        Backup { directory, number, files: files.collect(), rows, copied_bytes: 0, progress };
+    let applied = base.as_ref().map(|base| base.applied).unwrap_or_default();
+    let mut copy = Backup {
+        directory,
+        number,
+        files: files.collect(),
+        applied,
+        rows,
+        copied_bytes: 0,
+        progress,
+    };
     let (mut before, mut gap) = (base.map(|base| (base.cluster, base.mark)), None);
     for n_passes in 1.. {
         let (export, state) = copy.take_state_with_rows(source, before)?;
@@ -83,6 +92,7 @@ pub fn create<S: Source>(
                 return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
             }
         }
+        copy.apply_erasures(&state)?;
         let known: BTreeSet<_> = copy.files.iter().filter(ArchiveName::has_gaps).collect();
         gap = copy.copy_events(source, &export, &state)?;
         // The first pass is long, so a topic may have become compacted during it.
@@ -111,6 +121,8 @@ struct Backup<'a, 'p> {
     number: u32,
     /// The files in the directory that have events of the cluster's history.
     files: ArchiveSet,
+    /// These files have no events of the erasures up to this entry.
+    applied: LogIndex,
     rows: RowCopy<'a>,
     /// The received bytes, apart from rows.
     copied_bytes: u64,
@@ -122,21 +134,26 @@ impl Backup<'_, '_> {
     fn take_state_with_rows<S: Source>(
         &mut self,
         source: &mut S,
-        before: Option<(String, CommitMark)>,
+        mut before: Option<(String, CommitMark)>,
     ) -> Result<(StateExport, StateMachine), S::Error> {
-        let (first, state) = self.take_state(source, before)?;
-        if self.rows.update(source, (&first, &state))? {
-            return Ok((first, state));
+        // A wipe purges even the newest entries, so one purge does not mean that the backup is too slow.
+        for _ in 0..PASSES_MAX {
+            let (first, state) = self.take_state(source, before)?;
+            if self.rows.update(source, (&first, &state))? {
+                return Ok((first, state));
+            }
+            before = Some((first.cluster.to_string(), first.mark));
+            let n_missing = self.missing_bytes(&state);
+            let on_page = |n_bytes| (self.progress)(n_bytes, n_bytes + n_missing);
+            if self.rows.copy_pages(source, (&first, state), on_page)? {
+                let (export, state) = self.take_state(source, before.clone())?;
+                if export.continues && self.rows.update(source, (&export, &state))? {
+                    return Ok((export, state));
+                }
+            }
+            self.rows.clear();
         }
-        let n_missing = self.missing_bytes(&state);
-        let on_page = |n_bytes| (self.progress)(n_bytes, n_bytes + n_missing);
-        self.rows.copy_pages(source, (&first, state), on_page)?;
-        let (export, state) =
-            self.take_state(source, Some((first.cluster.to_string(), first.mark)))?;
-        if !export.continues || !self.rows.update(source, (&export, &state))? {
-            return Err(BackupError::RowsTooSlow.into());
-        }
-        Ok((export, state))
+        Err(BackupError::RowsTooSlow.into())
     }
 
     /// `before` is the cluster and the mark of the state to which the files belong.
@@ -161,6 +178,36 @@ impl Backup<'_, '_> {
         Ok((export, state))
     }
 
+    /// Replaces the files that have events of newer erasures. If the state has forgotten one of these erasures, all
+    /// events must be copied again.
+    fn apply_erasures(&mut self, state: &StateMachine) -> Result<(), BackupError> {
+        let files = std::mem::take(&mut self.files);
+        let applied = std::mem::replace(&mut self.applied, state.applied());
+        if applied < state.last_forgotten_erasure() {
+            return Ok(());
+        }
+        let filter: ErasureFilter = state.erasures_after(applied).collect();
+        for &name in state.retained().flat_map(|(topic, events)| files.overlapping(topic, &events))
+        {
+            if !filter.has_topic(name.topic) {
+                self.files.add(name);
+            } else if let Some(parsed) = self.read(name) {
+                let file = without_erased(parsed, &filter);
+                if file.name() != name {
+                    self.directory.write_events(&file)?;
+                }
+                self.files.add(file.name());
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if the file cannot be used, and its events must come from the cluster again.
+    fn read(&self, name: ArchiveName) -> Option<(ArchiveFile, Vec<Block>)> {
+        let file = self.directory.read_events(self.number, name).ok()?;
+        ArchiveFile::parse(file.bytes().clone()).ok()
+    }
+
     /// Returns the topic and the offset of the first event that the node has deleted, if there is one.
     fn copy_events<S: Source>(
         &mut self,
@@ -168,6 +215,8 @@ impl Backup<'_, '_> {
         export: &StateExport,
         state: &StateMachine,
     ) -> Result<Option<(TopicId, Offset)>, S::Error> {
+        // The events may come from a node that has not applied the newest erasures yet.
+        let filter: ErasureFilter = state.erasures().iter().collect();
         let (mut gap, mut n_files) = (None, 0);
         let n_bytes = self.all_bytes() + self.missing_bytes(state);
         self.save_progress(export, state)?;
@@ -176,7 +225,8 @@ impl Backup<'_, '_> {
             while next < events.end {
                 match source.events(export.cluster, topic, next..events.end)? {
                     Exported::File(bytes) => {
-                        self.add(bytes, topic, next)?;
+                        let parsed = ArchiveFile::parse(bytes).map_err(invalid)?;
+                        self.add(&without_erased(parsed, &filter), topic, next)?;
                         let n_done = self.all_bytes();
                         (self.progress)(n_done, n_bytes.max(n_done));
                         n_files += 1;
@@ -195,13 +245,17 @@ impl Backup<'_, '_> {
         Ok(gap)
     }
 
-    fn add(&mut self, bytes: Bytes, topic: TopicId, wanted: Offset) -> Result<(), BackupError> {
-        let (file, _) = ArchiveFile::parse(bytes).map_err(invalid)?;
+    fn add(
+        &mut self,
+        file: &ArchiveFile,
+        topic: TopicId,
+        wanted: Offset,
+    ) -> Result<(), BackupError> {
         let name = file.name();
         if name.topic != topic || !(name.first..name.end).contains(&wanted) {
             return Err(invalid("other events than the requested ones"));
         }
-        self.directory.write_events(&file)?;
+        self.directory.write_events(file)?;
         self.copied_bytes += name.n_bytes;
         self.files.add(name);
         Ok(())
@@ -226,11 +280,13 @@ impl Backup<'_, '_> {
         Manifest {
             cluster: export.cluster.to_string(),
             mark: export.mark,
+            applied: self.applied,
             time_ms: export.wall_ms,
             summary: Summary::of(state),
             state: hash_text(&export.state),
             events: files.map(ToString::to_string).collect(),
             last_write: export.last_write,
+            rows_read_at: self.rows.read_at,
             rows: self.rows.files().map(|name| name.to_string()).collect(),
         }
     }
@@ -253,4 +309,14 @@ impl Backup<'_, '_> {
         let Manifest { time_ms, summary, .. } = manifest;
         Ok(Created { number, time_ms, summary, copied_bytes: self.all_bytes(), removed })
     }
+}
+
+/// The file itself, unless it has erased events.
+fn without_erased(
+    (file, blocks): (ArchiveFile, Vec<Block>),
+    filter: &ErasureFilter,
+) -> ArchiveFile {
+    let kept: Vec<_> = blocks.into_iter().flat_map(|block| filter.apply(block)).collect();
+    let n_events: u64 = kept.iter().map(|block| u64::from(block.records.n_events)).sum();
+    if n_events == file.name().n_events { file } else { ArchiveFile::encode(&kept) }
 }

@@ -21,6 +21,8 @@ pub(crate) struct Manifest {
     pub(crate) cluster: String,
     /// Identifies the entries of the state.
     pub(crate) mark: CommitMark,
+    /// The last entry of the state. The archive files have no events of the erasures up to it.
+    pub(crate) applied: LogIndex,
     /// Wall time of the state, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     pub(crate) summary: Summary,
@@ -30,6 +32,8 @@ pub(crate) struct Manifest {
     pub(crate) events: Vec<String>,
     /// The last entry of the state that has written to the store.
     pub(crate) last_write: LogIndex,
+    /// The rows were read after this entry. Their files may have rows that later entries have deleted.
+    pub(crate) rows_read_at: LogIndex,
     /// The names of the files of rows, in the order in which they are written to a store.
     pub(crate) rows: Vec<String>,
 }

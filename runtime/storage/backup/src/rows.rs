@@ -38,6 +38,8 @@ pub(crate) struct RowCopy<'a> {
     last_write: LogIndex,
     /// The state after these entries. `None` if the files are from an earlier backup, or of no use.
     state: Option<StateMachine>,
+    /// The pages were read after this entry.
+    pub(crate) read_at: LogIndex,
     /// Bytes that were received from the cluster.
     pub(crate) copied_bytes: u64,
 }
@@ -58,6 +60,7 @@ impl<'a> RowCopy<'a> {
             unsaved: WriteBatch::default(),
             last_write: base.map(|it| it.last_write).unwrap_or_default(),
             state: None,
+            read_at: base.map(|it| it.rows_read_at).unwrap_or_default(),
             copied_bytes: 0,
         }
     }
@@ -68,14 +71,16 @@ impl<'a> RowCopy<'a> {
     }
 
     /// Copies all rows again. `state` is the state of `export`, and [`RowCopy::update`] must follow with a later
-    /// state. `on_page` is told how many bytes were received so far.
+    /// state. `on_page` is told how many bytes were received so far. Returns `false` if the node has purged
+    /// entries that the copy needs.
     pub(crate) fn copy_pages<S: Source>(
         &mut self,
         source: &mut S,
         (export, state): (&StateExport, StateMachine),
         mut on_page: impl FnMut(u64),
-    ) -> Result<(), S::Error> {
+    ) -> Result<bool, S::Error> {
         self.clear();
+        self.read_at = state.applied();
         (self.state, self.last_write) = (Some(state), export.last_write);
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
@@ -87,12 +92,12 @@ impl<'a> RowCopy<'a> {
             }
             self.pages.push(self.directory.write_rows(&page.rows, self.is_full)?);
             if !self.apply_entries(source, export, page.last_write.0)? {
-                return Err(BackupError::RowsTooSlow.into());
+                return Ok(false);
             }
             on_page(self.copied_bytes);
             next = page.next();
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Brings the rows to the state of `export`. Returns `false` if that needs [`RowCopy::copy_pages`].
@@ -101,7 +106,8 @@ impl<'a> RowCopy<'a> {
         source: &mut S,
         (export, state): (&StateExport, &StateMachine),
     ) -> Result<bool, S::Error> {
-        if !export.continues {
+        let is_inherited = self.state.is_none();
+        if !export.continues || is_inherited && self.read_at < state.last_erased_entry() {
             self.clear();
         }
         if self.last_write != export.last_write {
@@ -116,7 +122,7 @@ impl<'a> RowCopy<'a> {
     }
 
     /// An empty store needs no file.
-    fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         (self.pages, self.changes, self.unsaved, self.last_write, self.state) = Default::default();
     }
 

@@ -27,7 +27,7 @@ impl Reader {
         max_bytes: usize,
     ) -> Result<Vec<Block>, ReadError> {
         let read = Read::Events { topic, from, max_bytes };
-        self.checked(read, || self.events_on_disk(topic, from, max_bytes))
+        self.checked(read, || self.filtered(from, || self.events_on_disk(topic, from, max_bytes)))
     }
 
     /// Reads from memory if possible, otherwise as [`Reader::read_disk`].

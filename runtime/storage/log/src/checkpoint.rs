@@ -171,6 +171,17 @@ fn prune(disk: &dyn Disk, kept: &[LogIndex]) -> io::Result<()> {
     disk.sync_dir(DIR)
 }
 
+/// Removes the checkpoints and snapshots of earlier entries durably, also unfinished ones.
+pub(crate) fn remove_before(disk: &dyn Disk, index: LogIndex) -> io::Result<()> {
+    for name in disk.list(DIR)? {
+        let parsed = parse_name(small_file::final_name(&name).unwrap_or(&name));
+        if parsed.is_some_and(|(found, _)| found < index) {
+            small_file::remove(disk, &format!("{DIR}/{name}"))?;
+        }
+    }
+    disk.sync_dir(DIR)
+}
+
 /// Reads a part of a checkpoint file for a peer: at most `max_bytes` from `at`, and the size of the
 /// file. `None` if the checkpoint does not exist.
 pub fn read_part(

@@ -58,6 +58,8 @@ pub mod block;
 
 mod chunk_cache;
 
+mod erasure_filter;
+
 mod archive_file;
 
 mod archive_set;
@@ -97,6 +99,8 @@ mod maintenance;
 mod archive;
 
 mod compaction;
+
+mod wipe;
 
 mod segment_writer;
 
@@ -150,6 +154,7 @@ pub use checkpoint::Checkpoint;
 pub use compaction::{Compactor, Horizons};
 pub use disk::{Disk, MemoryDisk, RealDisk};
 pub use entry::{Entry, HardState};
+pub use erasure_filter::ErasureFilter;
 pub use error::{OpenError, ReadError, WriteError};
 pub use identity::{Identity, TailCut};
 pub use log::Log;
@@ -160,5 +165,5 @@ pub use replay::Replay;
 pub use restore::Restore;
 pub use scrub::Scrubber;
 pub use thread::{WriterHandle, WriterThread};
-pub use write_job::{Persisted, WriteJob};
+pub use write_job::{Persisted, Rolled, WriteJob};
 pub use writer::Writer;

@@ -9,14 +9,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tidings_types::effect::Accepted;
+use tidings_types::erasure::Erasure;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::{LogIndex, Position, Term};
 
 use crate::block::Block;
 use crate::entry::{Entry, HardState};
+use crate::erasure_filter::ErasureFilter;
 use crate::identity::TailCut;
 use crate::queue::pop_front_if;
 use crate::reader::Reader;
@@ -151,6 +154,7 @@ impl Log {
             entries: Vec::new(),
             hard_state: None,
             purge: None,
+            is_roll: false,
             is_tail_recovered: false,
         }
     }
@@ -243,6 +247,23 @@ impl Log {
             job.purge = Some((index, term));
         }
         job
+    }
+
+    /// Closes the open segment, so that a purge can remove it; see [`Persisted::rolled`].
+    pub fn roll(&mut self) -> WriteJob {
+        WriteJob { is_roll: true, ..self.next_job() }
+    }
+
+    /// From now on, all reads return gaps in place of the events of this erasure.
+    pub fn erase(&self, erasure: &Arc<Erasure>) {
+        self.shared.erasures_mut().add(erasure);
+    }
+
+    /// Replaces the erasures that reads respect. The files must have no events of other erasures.
+    pub fn set_erasures(&self, filter: ErasureFilter) {
+        let mut current = self.shared.erasures_mut();
+        self.shared.filter_generation.fetch_add(1, Ordering::SeqCst);
+        *current = filter;
     }
 
     /// Processes the result of a write job. Must be called in order.

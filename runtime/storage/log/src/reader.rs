@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tidings_types::id::{ClusterId, TopicId};
 use tidings_types::offset::{Offset, Position};
@@ -47,13 +48,43 @@ impl Reader {
     /// Reads from memory without blocking. The first block contains the event at `from`, even if it
     /// exceeds `max_bytes`.
     pub fn read_tail(&self, topic: TopicId, from: Offset, max_bytes: usize) -> TailRead {
-        let events = self.shared.events();
-        if events.end(topic) <= from {
-            return TailRead::End;
+        let read = || {
+            let events = self.shared.events();
+            if events.end(topic) <= from {
+                return Err(TailRead::End);
+            }
+            events.tail.read(topic, from, max_bytes).ok_or(TailRead::Miss)
+        };
+        self.filtered(from, read).map_or_else(|nothing| nothing, TailRead::Hit)
+    }
+
+    /// The same offsets, with gaps in place of the events that were erased and are not wiped yet. Every read does
+    /// this, so only blocks that were read before an erasure need it.
+    pub fn without_erased(&self, blocks: Vec<Block>) -> Vec<Block> {
+        let filter = self.shared.erasures();
+        if !blocks.iter().any(|block| filter.concerns(block)) {
+            return blocks;
         }
-        match events.tail.read(topic, from, max_bytes) {
-            Some(blocks) => TailRead::Hit(blocks),
-            None => TailRead::Miss,
+        drop(filter);
+        blocks.into_iter().flat_map(|block| self.shared.erasures().apply(block)).collect()
+    }
+
+    /// Runs a read at `from`, and filters its result. A read that outlasts a wipe is repeated: it may have used an
+    /// old file, whose erasures have left the filter.
+    pub(crate) fn filtered<E>(
+        &self,
+        from: Offset,
+        read: impl Fn() -> Result<Vec<Block>, E>,
+    ) -> Result<Vec<Block>, E> {
+        let generation = || self.shared.filter_generation.load(Ordering::SeqCst);
+        loop {
+            let before = generation();
+            let mut blocks = self.without_erased(read()?);
+            if before == generation() {
+                // The filter may have split the first block.
+                blocks.drain(..blocks.partition_point(|block| block.end() <= from));
+                return Ok(blocks);
+            }
         }
     }
 

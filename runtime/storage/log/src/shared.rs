@@ -4,7 +4,7 @@
 //! operations, never during I/O. The atomics are independent of each other.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset, Position};
@@ -14,6 +14,7 @@ use crate::block::DiskSpace;
 use crate::chunk_cache::ChunkCache;
 use crate::damage::FailedReads;
 use crate::disk::Disk;
+use crate::erasure_filter::ErasureFilter;
 use crate::error::ReadError;
 use crate::event_index::EventIndex;
 use crate::event_tail::EventTail;
@@ -63,6 +64,10 @@ pub(crate) struct Shared {
     /// Held while files of the archive are written or removed.
     archive_writer: Mutex<()>,
     pub(crate) chunks: ChunkCache,
+    /// The erasures whose events the files may still have. Readers hold the lock for one block at a time.
+    erasures: RwLock<ErasureFilter>,
+    /// Counts the times that erasures have left the filter.
+    pub(crate) filter_generation: AtomicU64,
     durable: AtomicU64,
     /// Index of the last purged entry.
     purged: AtomicU64,
@@ -90,6 +95,8 @@ impl Shared {
             scans: Mutex::default(),
             archive_writer: Mutex::default(),
             chunks: ChunkCache::default(),
+            erasures: RwLock::default(),
+            filter_generation: AtomicU64::new(0),
             durable: AtomicU64::new(0),
             purged: AtomicU64::new(0),
             log_bytes: AtomicU64::new(0),
@@ -110,6 +117,14 @@ impl Shared {
 
     pub(crate) fn archive_writer(&self) -> MutexGuard<'_, ()> {
         lock(&self.archive_writer)
+    }
+
+    pub(crate) fn erasures(&self) -> RwLockReadGuard<'_, ErasureFilter> {
+        self.erasures.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn erasures_mut(&self) -> RwLockWriteGuard<'_, ErasureFilter> {
+        self.erasures.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn queue_index_file(&self, closed: ClosedSegment) {

@@ -17,6 +17,8 @@ pub struct WriteJob {
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) purge: Option<(LogIndex, Term)>,
+    /// The log continues in a new segment after this batch, if one is prepared.
+    pub(crate) is_roll: bool,
     /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
     pub(crate) is_tail_recovered: bool,
 }
@@ -33,6 +35,11 @@ impl WriteJob {
     /// Size in the log.
     pub fn n_bytes(&self) -> usize {
         self.frames().sum()
+    }
+
+    /// Whether the job needs a prepared segment, or lets segments be removed.
+    pub const fn needs_maintenance(&self) -> bool {
+        self.is_roll || self.purge.is_some() || self.reset.is_some()
     }
 
     /// The size of each frame.
@@ -55,9 +62,21 @@ pub struct Persisted {
     /// Duration of the write and its fdatasync. Zero without a
     /// [`WriterThread`](crate::thread::WriterThread), because only that thread has a clock.
     pub duration: Duration,
+    /// The result of [`Log::roll`](crate::Log::roll). `None` without such a job, or if no segment was prepared.
+    pub rolled: Option<Rolled>,
     pub(crate) entries: Vec<(LogIndex, Term, Position)>,
     /// Segments that accept no more frames.
     pub(crate) closed: Vec<ClosedSegment>,
     /// Segments below this number are removed.
     pub(crate) first_kept: u64,
+}
+
+/// The log has continued in a new segment.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Rolled {
+    /// The number of that segment.
+    pub(crate) segment: u64,
+    /// A purge up to this index removes all earlier segments. It can be beyond the end of the log, if
+    /// uncommitted entries were replaced by fewer entries.
+    pub max_index: LogIndex,
 }

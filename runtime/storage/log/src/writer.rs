@@ -32,7 +32,7 @@ use crate::segment_entries::{ClosedSegment, SegmentEntries};
 use crate::segment_head::{SegmentHead, encode_vote};
 use crate::segment_writer::{NewFrame, SegmentWriter};
 use crate::shared::Shared;
-use crate::write_job::{Persisted, WriteJob};
+use crate::write_job::{Persisted, Rolled, WriteJob};
 
 /// The free space of the disk is read again after this many bytes of log.
 const MEASURE_EVERY_BYTES: u64 = 1 << 20;
@@ -145,9 +145,11 @@ impl Writer {
     pub fn write(&mut self, jobs: Vec<WriteJob>) -> Result<Persisted, WriteError> {
         let last = jobs.last().expect("a batch has at least one job").id;
         let is_tail_recovered = jobs.iter().any(|job| job.is_tail_recovered);
+        let is_roll = jobs.iter().any(|job| job.is_roll);
         for job in jobs {
             self.push_job(job)?;
         }
+        let rolled = if is_roll { self.roll()? } else { None };
         self.writer.flush()?;
         if let Some(cut) = self.identity.tail_cut.as_mut().filter(|_| is_tail_recovered) {
             cut.is_pending = false;
@@ -165,6 +167,7 @@ impl Writer {
             job: last,
             durable: self.writer.durable(),
             duration: Duration::ZERO,
+            rolled,
             entries: std::mem::take(&mut self.entries),
             closed: std::mem::take(&mut self.closed),
             first_kept: self.first_kept(),
@@ -207,6 +210,16 @@ impl Writer {
             self.switch()?;
         }
         self.writer.put(frame)
+    }
+
+    /// Closes the open segment before it is full. Other jobs must not wait for that, so it needs a prepared segment.
+    fn roll(&mut self) -> Result<Option<Rolled>, WriteError> {
+        if self.prepared.is_empty() {
+            return Ok(None);
+        }
+        self.switch()?;
+        let max_index = self.retained.iter().map(|it| it.max_index).max().unwrap_or_default();
+        Ok(Some(Rolled { segment: self.writer.segment().number, max_index }))
     }
 
     /// Closes the open segment and continues in the next segment.

@@ -58,6 +58,7 @@ impl Applier {
                 // A checkpoint command is normally alone in its entry. If it is not, one checkpoint
                 // may be late.
                 Effect::Checkpoint => has_changed = effects.len() > 2,
+                Effect::Erased(erasure) => log.erase(erasure),
                 Effect::Write(_) => self.last_write = index,
                 _ => {}
             }
@@ -68,6 +69,11 @@ impl Applier {
         }
         log.applied(index);
         Ok(effects)
+    }
+
+    /// Lets the readers of a log hide the events of all erasures after the entry `wiped`.
+    pub(crate) fn filter_reads(&self, log: &Log, wiped: LogIndex) {
+        log.set_erasures(self.state.erasures_after(wiped).collect());
     }
 
     /// Takes all effects since the last call, in log order.

@@ -109,12 +109,12 @@ impl CheckpointSchedule {
         self.retention_checked_at = None;
     }
 
-    /// A Checkpoint entry was applied. Returns whether this replica writes a checkpoint, whose
+    /// A Checkpoint entry was applied, or a wipe needs a checkpoint. Returns whether this replica writes a checkpoint, whose
     /// write then keeps the older checkpoints in `kept`.
     pub(crate) fn start(&mut self, index: LogIndex, kept: Vec<LogIndex>, now: Duration) -> bool {
         self.is_proposed = false;
         self.retention_checked_at = None;
-        if self.writing.is_some() || self.purging.is_some() {
+        if !self.is_idle() {
             return false;
         }
         self.writing = Some(index);
@@ -123,7 +123,17 @@ impl CheckpointSchedule {
         true
     }
 
-    fn newest(&self) -> LogIndex {
+    /// Whether a checkpoint can start.
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.writing.is_none() && self.purging.is_none()
+    }
+
+    /// The oldest durable checkpoint that covers this entry.
+    pub(crate) fn first_from(&self, index: LogIndex) -> Option<LogIndex> {
+        self.durable.range(index..).next().copied()
+    }
+
+    pub(crate) fn newest(&self) -> LogIndex {
         self.durable.last().copied().unwrap_or_default()
     }
 

@@ -7,6 +7,7 @@ use tidings_log::{Checkpoint, Compactor, Disk, Horizons, Reader, checkpoint};
 use tidings_store::{Store, StoreError};
 
 use crate::interface::{DiskTask, Input};
+use crate::wipe_task::{WipeError, WipeTask};
 
 /// The outcome of a [`DiskTask`] that writes.
 #[derive(Debug)]
@@ -17,6 +18,8 @@ pub enum Written {
     Archive(Result<(), String>),
     /// The store was written. After [`StoreError::SyncFailed`], the driver must end the process.
     Store(Result<(), StoreError>),
+    /// A wipe has taken a step. [`StoreError::SyncFailed`] is fatal here too.
+    Wipe(Result<(), WipeError>),
 }
 
 impl DiskTask {
@@ -76,6 +79,7 @@ impl DiskTask {
                 let page = store.export(start, max_bytes).ok();
                 (Input::RowsExported(page.map(|page| page.encode().into())), None)
             }
+            Self::Wipe(task) => wipe(task, reader, store),
             Self::ImportRows { needed, page } => match store.import(needed, page.as_ref()) {
                 Ok(next) => (Input::RowsImported { needed, next }, Some(Written::Store(Ok(())))),
                 Err(error) => (Input::ImportFailed, Some(Written::Store(Err(error)))),
@@ -94,6 +98,16 @@ fn compact(
     // A step without work must not hide the error of another write.
     let written = (has_worked != Some(false)).then(|| Written::Archive(outcome(result)));
     (Input::Compacted { compactor, has_worked }, written)
+}
+
+fn wipe(task: WipeTask, reader: &Reader, store: &Store) -> (Input, Option<Written>) {
+    match task.run(reader, store) {
+        Ok(rest) => (Input::WipeTaskDone { rest }, Some(Written::Wipe(Ok(())))),
+        Err(error) => {
+            tracing::warn!(%error, "cannot wipe erased data; trying again");
+            (Input::WipeTaskFailed, Some(Written::Wipe(Err(error))))
+        }
+    }
 }
 
 fn outcome<T>(result: Result<T, impl Display>) -> Result<(), String> {

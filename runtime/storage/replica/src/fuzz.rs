@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::wipe_reports::WipeReport;
 use crate::{recovery_wire, snapshot_wire, wire};
 
 /// Decodes a message of a peer. If it is valid, it must survive encoding.
@@ -14,6 +15,11 @@ pub fn wire(bytes: Bytes) {
     if recovery_wire::is_recovery_message(&bytes) {
         let Ok(message) = recovery_wire::decode(bytes) else { return };
         assert_eq!(recovery_wire::decode(recovery_wire::encode(&message)), Ok(message));
+        return;
+    }
+    if WipeReport::is_report(&bytes) {
+        let Ok(report) = WipeReport::decode(bytes) else { return };
+        assert_eq!(WipeReport::decode(report.encode()), Ok(report));
         return;
     }
     let Ok((message, lineage)) = wire::decode(bytes) else { return };

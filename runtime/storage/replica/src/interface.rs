@@ -21,6 +21,7 @@ use tidings_types::offset::{LogIndex, Offset, Term};
 use tidings_types::retry::RetryClass;
 
 use crate::membership::MembershipChange;
+use crate::wipe_task::WipeTask;
 
 /// The time of a step, read by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,6 +103,13 @@ pub enum Input {
     ImportFailed,
     /// A follower waits for all committed entries, so a leader sends its commit index without a delay.
     AnnounceCommit,
+    /// [`DiskTask::Wipe`] has succeeded.
+    WipeTaskDone {
+        /// The task that continues it, if work remains.
+        rest: Option<WipeTask>,
+    },
+    /// [`DiskTask::Wipe`] has failed. It is repeated after a pause.
+    WipeTaskFailed,
     /// Transfers leadership to another voter, before this node stops. Proposals are refused
     /// meanwhile. [`Output::RoleChanged`] reports the success. After one election timeout the
     /// transfer is given up.
@@ -224,6 +232,8 @@ pub enum DiskTask {
     /// Add rows of a snapshot with [`tidings_store::Store::import`]. Reply with [`Input::RowsImported`] or
     /// [`Input::ImportFailed`]. One at a time.
     ImportRows { needed: LogIndex, page: Option<ExportedPage> },
+    /// Take a step of a wipe. Reply with [`Input::WipeTaskDone`] or [`Input::WipeTaskFailed`]. One at a time.
+    Wipe(WipeTask),
 }
 
 /// Why a proposal was refused before it reached the log.
@@ -297,6 +307,12 @@ pub enum Damage {
          have: the log is an old copy, or has lost data"
     )]
     StoreAhead { index: LogIndex },
+    /// The files may have erased events that no node can identify any more.
+    #[error(
+        "the data directory of this node is an old copy from before the erasure in entry {index}, \
+         which the cluster has forgotten since. It may hold erased data: delete it"
+    )]
+    ErasureMissed { index: LogIndex },
     /// A committed entry is malformed.
     #[error("committed entry {index} is malformed")]
     BadEntry { index: LogIndex },

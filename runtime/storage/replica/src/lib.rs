@@ -4,7 +4,7 @@
 //! `tidings-state-machine`. The driver of a [`Replica`] writes, sends and provides the time; the simulator
 //! drives several in one thread. No type of raft-rs is visible outside of this crate.
 //!
-//! The `README.md` of this crate explains membership, histories and snapshots.
+//! The `README.md` of this crate explains membership, histories, snapshots and wipes.
 
 // In reading order; each module uses only the modules above it.
 mod options;
@@ -12,6 +12,8 @@ mod options;
 mod membership;
 
 mod membership_plan;
+
+mod wipe_task;
 
 mod interface;
 
@@ -28,6 +30,8 @@ mod snapshot_wire;
 mod tail_recovery;
 
 mod recovery_wire;
+
+mod wipe_reports;
 
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
@@ -73,6 +77,8 @@ mod flush_schedule;
 
 mod archive_schedule;
 
+mod wipe_schedule;
+
 mod apply;
 
 mod open;
@@ -102,3 +108,4 @@ pub use options::{ReplicaOptions, TimeoutProfile};
 pub use replica::Replica;
 pub use state_export::{EntriesExport, StateExport};
 pub use status::{CommitMark, ReplicaStatus, Role};
+pub use wipe_task::{WipeError, WipeTask};

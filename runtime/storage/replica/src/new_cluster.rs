@@ -25,7 +25,8 @@ pub fn apply_whole_log(
 ) -> Result<(StateMachine, Store), OpenError> {
     let hard_state = HardState { commit: recovered.log.last_index(), ..recovered.hard_state };
     let store = Store::open_read_only(recovered.log.reader())?;
-    let (_, applier) = open(node, RecoveredLog { hard_state, ..recovered }, &store)?;
+    let (storage, applier) = open(node, RecoveredLog { hard_state, ..recovered }, &store)?;
+    applier.filter_reads(&storage.log, LogIndex::ZERO);
     let (applied, (newest, _)) = (applier.state().applied(), store.newest());
     if applied < newest {
         return Err(StoreError::CatchingUp { applied, newest }.into());

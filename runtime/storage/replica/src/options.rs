@@ -1,8 +1,11 @@
 //! Replica options: node id, timeouts and limits.
 
+use std::time::Duration;
+
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
     SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX,
+    WIPE_WITHIN,
 };
 use tidings_types::retention::Retention;
 
@@ -30,6 +33,8 @@ pub struct ReplicaOptions {
     pub uncommitted_bytes_max: usize,
     /// Which events a leader deletes.
     pub retention: Retention,
+    /// The time in which the bytes of an erasure should leave the files. A wipe begins after half of it.
+    pub wipe_within: Duration,
     /// The write buffer of the store is flushed at this size.
     pub flush_bytes: usize,
     /// With this many bytes in the write buffer, a follower refuses entries. From half of it on, a leader slows
@@ -85,6 +90,7 @@ impl ReplicaOptions {
             timeouts,
             uncommitted_bytes_max,
             retention,
+            wipe_within: WIPE_WITHIN,
             flush_bytes,
             buffer_bytes_max,
         }

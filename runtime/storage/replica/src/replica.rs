@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
-use tidings_log::{DiskSpace, Reader, TailCut};
+use tidings_log::{DiskSpace, Persisted, Reader, TailCut};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::disk_share::DiskShares;
@@ -50,9 +50,13 @@ use crate::snapshot_receiver::SnapshotContents;
 use crate::snapshot_transfers::SnapshotTransfers;
 use crate::snapshot_wire::{self, SnapshotPayload};
 use crate::status::{CommitMark, ReplicaStatus, Role};
+use crate::wipe_reports::{WipeReport, WipeReports};
+use crate::wipe_schedule::WipeSchedule;
 use crate::wire;
 
 mod space;
+
+mod wipe;
 
 /// One replica of the log and its state machine.
 pub struct Replica {
@@ -71,6 +75,10 @@ pub struct Replica {
     flushes: FlushSchedule,
     archive: ArchiveSchedule,
     snapshots: SnapshotTransfers,
+    wipes: WipeSchedule,
+    wipe_reports: WipeReports,
+    /// The last erasure that the state had forgotten when this replica was opened.
+    forgotten_at_start: LogIndex,
     clock: ClusterClock,
     retention: Retention,
     reader: Reader,
@@ -100,11 +108,16 @@ impl Replica {
         let store = Store::open(reader.clone())?;
         let (storage, applier) = open(options.node, recovered, &store)?;
         let checkpoints = CheckpointSchedule::new(storage.log.checkpoints(), now.mono);
+        // A wipe purges its entries. So a later index belongs to another copy of the directory.
+        let wiped = Some(reader.read_wiped()?).filter(|&wiped| wiped <= storage.log.purged().0);
+        let wipes = WipeSchedule::new(options.wipe_within, wiped.unwrap_or_default());
+        applier.filter_reads(&storage.log, wipes.wiped());
         let mut replica = Self {
             node: options.node,
             consensus: Consensus::new(&options, storage, store),
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
+            forgotten_at_start: applier.state().last_forgotten_erasure(),
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
             buffer_shares: BufferShares::new(options.buffer_bytes_max),
@@ -115,6 +128,8 @@ impl Replica {
             flushes: FlushSchedule::new(options.flush_bytes),
             archive: ArchiveSchedule::default(),
             snapshots: SnapshotTransfers::default(),
+            wipes,
+            wipe_reports: WipeReports::default(),
             reader,
             elected: None,
             is_leader: false,
@@ -158,11 +173,7 @@ impl Replica {
                 }
             }
             Input::ChangeMembership { token, change } => self.change(token, &change, out),
-            Input::Persisted(done) => {
-                self.checkpoints.persisted(done.job);
-                self.flushes.persisted(done.job);
-                self.consensus.persisted(&done, out);
-            }
+            Input::Persisted(done) => self.persisted(&done, now, out),
             Input::EntriesRead(entries) => self.consensus.entries_read(entries),
             Input::CheckpointWritten { index } => {
                 let (purged, _) = self.consensus.log().purged();
@@ -193,17 +204,16 @@ impl Replica {
                 self.snapshots.answer_read(answer, &mut self.consensus, out);
             }
             Input::RowsExported(page) => {
-                self.snapshots.answer_read(
-                    page.map(SnapshotPayload::Rows),
-                    &mut self.consensus,
-                    out,
-                );
+                let answer = page.map(SnapshotPayload::Rows);
+                self.snapshots.answer_read(answer, &mut self.consensus, out);
             }
             Input::EventsStored { is_ok } => self.snapshots.stored(is_ok, &self.consensus, out),
             Input::RowsImported { needed, next } => {
                 self.snapshots.rows_imported((needed, next), &self.consensus, out);
             }
             Input::ImportFailed => self.snapshots.stored(false, &self.consensus, out),
+            Input::WipeTaskDone { rest } => self.wipe_task_done(rest, now),
+            Input::WipeTaskFailed => self.wipes.task_failed(now.mono),
             Input::TransferLeadership { to } => self.consensus.transfer(to),
             Input::RecoverWithout(nodes) => self.consensus.recover_without(&nodes),
         }
@@ -305,7 +315,12 @@ impl Replica {
         } else if self.consensus.ignores(from) {
             Ok(())
         } else if snapshot_wire::is_snapshot_message(&bytes) {
-            self.snapshots.message(from, bytes, &mut self.consensus, out)
+            self.snapshots.message(from, bytes, &mut self.consensus, out).and_then(|()| {
+                self.snapshots.incoming().map_or(Ok(()), |state| self.check_erasures(state))
+            })
+        } else if WipeReport::is_report(&bytes) {
+            self.wipe_reported(from, bytes);
+            Ok(())
         } else {
             self.consensus.message(from, bytes, out)
         };
@@ -319,6 +334,13 @@ impl Replica {
         if self.consensus.commit_notice_at().is_some_and(|at| at <= now.mono) {
             self.consensus.announce_commit();
         }
+    }
+
+    fn persisted(&mut self, done: &Persisted, now: StepTime, out: &mut Vec<Output>) {
+        self.checkpoints.persisted(done.job);
+        self.flushes.persisted(done.job);
+        self.wipes.persisted(done, now.mono);
+        self.consensus.persisted(done, out);
     }
 
     fn tick(&mut self, now: StepTime, out: &mut Vec<Output>) {
@@ -335,6 +357,7 @@ impl Replica {
             self.consensus.hand_over_from_bad_disk(self.flushes.has_failed());
         }
         self.snapshots.tick(&mut self.consensus, out);
+        self.tick_wipes(now, out);
     }
 
     /// Repeats until nothing more can be done without the disk or another replica.
@@ -356,6 +379,7 @@ impl Replica {
             self.settle_role(now, out);
             self.settle_change(out);
             self.snapshots.settle(self.applier.state(), &mut self.consensus, out);
+            self.settle_wipe(now, out);
             self.flushes.settle(&mut self.consensus, now.mono, out);
             self.purge(now, out);
             self.consensus.read_entries(out);
@@ -410,7 +434,7 @@ impl Replica {
         }
         self.consensus.applied(last);
         self.clock.observe(self.applier.state().ts_ms(), now);
-        Ok(())
+        self.check_erasures(self.state())
     }
 
     fn emit(&mut self, out: &mut Vec<Output>) {
@@ -435,6 +459,7 @@ impl Replica {
                 report_refused(sealed.recipients, ProposeRefused::Busy, out);
                 self.checkpoints.leadership_lost();
                 self.proposed_shares = None;
+                self.wipe_reports = WipeReports::default();
                 break;
             };
             self.proposals.appended(position, sealed.n_bytes, sealed.recipients);
@@ -498,7 +523,7 @@ impl Replica {
     /// Leadership has ended, or another term has started without a step in between.
     fn leadership_lost(&mut self, out: &mut Vec<Output>) {
         report_lost(self.proposals.clear(), out);
-        (self.shares_due, self.proposed_shares) = Default::default();
+        (self.shares_due, self.proposed_shares, self.wipe_reports) = Default::default();
         self.checkpoints.leadership_lost();
         if let Some((_, _, token)) = self.change_in_flight.take() {
             out.push(Output::ProposalUnknown { token });
@@ -516,6 +541,7 @@ impl Replica {
         let SnapshotContents { state, consensus } =
             self.snapshots.take_restored().expect("raft-rs accepts only a received snapshot");
         self.applier = Applier::new(state, term, consensus.last_write, self.store().clone());
+        self.applier.filter_reads(self.consensus.log(), self.wiped());
         self.trim_archive();
         self.checkpoints.restored(index, now.mono);
         self.consensus.log_mut().checkpointed(index);
@@ -531,7 +557,7 @@ impl Replica {
         out: &mut Vec<Output>,
     ) {
         let (purged, _) = self.consensus.log().purged();
-        let steps = self.checkpoints.purge_steps(purged, self.state().purged());
+        let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
         let keep: Vec<_> = self.state().checkpoints().chain([purged]).chain(steps).collect();
         if !self.checkpoints.start(index, keep.clone(), now.mono) {
             return;
@@ -553,10 +579,10 @@ impl Replica {
         self.reader.archive().trim(topic_starts(self.state()));
     }
 
-    /// Takes the next step towards the purge that the state allows.
+    /// Takes the next step towards the purge that is wanted.
     fn purge(&mut self, now: StepTime, out: &mut Vec<Output>) {
         let (purged, _) = self.consensus.log().purged();
-        let next = self.checkpoints.next_purge(purged, self.state().purged());
+        let next = self.checkpoints.next_purge(purged, self.wanted_purge(now));
         // A follower that is getting a snapshot needs the entries after it next.
         let is_needed =
             |index| self.snapshots.is_sending() || self.consensus.is_needed_by_follower(index);

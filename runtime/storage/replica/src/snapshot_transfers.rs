@@ -45,6 +45,18 @@ impl SnapshotTransfers {
         self.sender.is_some()
     }
 
+    /// The state of the snapshot that is being received, once it is complete.
+    pub(crate) fn incoming(&self) -> Option<&StateMachine> {
+        Some(&self.receiver.as_ref()?.contents()?.state)
+    }
+
+    /// Gives up a snapshot that this applied entry has overtaken. Returns whether no more data from before that
+    /// entry can reach the disk.
+    pub(crate) fn drop_older(&mut self, applied: LogIndex) -> bool {
+        self.receiver.take_if(|it| it.position.0 <= applied && !it.is_being_written());
+        !self.is_storing && self.receiver.as_ref().is_none_or(|it| applied < it.position.0)
+    }
+
     pub(crate) fn tick(&mut self, consensus: &mut Consensus, out: &mut Vec<Output>) {
         let Some(sender) = &mut self.sender else { return };
         match sender.tick() {

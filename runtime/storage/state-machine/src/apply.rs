@@ -14,6 +14,9 @@ mod erase;
 mod instances;
 
 mod keyed_state;
+
+mod late_data;
+
 mod losses;
 
 mod new_cluster;
@@ -89,6 +92,7 @@ impl StateMachine {
         let n_before = effects.len();
         for (number, section) in (0_u16..).zip(entry.sections) {
             let body = section.body;
+            let watched = late_data::is_watching(self).then(|| (body.clone(), effects.len()));
             let outcome = match section.kind {
                 SectionKind::Records => apply_records(self, section.at, body, effects),
                 SectionKind::Acks => apply_acks(self, body, effects),
@@ -105,6 +109,9 @@ impl StateMachine {
             if let Err(refused) = outcome {
                 let reply = Err::<_, Refused>(refused);
                 effects.push(Effect::CommandApplied { section: number, reply });
+            }
+            if let Some((body, n_earlier)) = watched {
+                late_data::find(self, section.kind, body, effects.split_at(n_earlier).1);
             }
         }
         self.close_requests(effects.get(n_before..).unwrap_or_default());

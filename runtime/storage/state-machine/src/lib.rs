@@ -78,6 +78,8 @@ mod disk_usage;
 
 mod requests;
 
+mod wipes;
+
 mod apply;
 
 mod view;
@@ -131,6 +133,9 @@ mod cron_test;
 
 #[cfg(test)]
 mod patterns_test;
+
+#[cfg(test)]
+mod wipes_test;
 
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};

@@ -569,6 +569,7 @@ impl Model {
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
+            Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")
             }

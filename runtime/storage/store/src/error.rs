@@ -22,6 +22,13 @@ pub enum StoreError {
     /// No row was lost, and the call can be repeated.
     #[error("cannot use {STORE_PATH}: {why}")]
     Io { why: String },
+    /// Both sizes are in bytes.
+    #[error(
+        "a fresh copy of {STORE_PATH} needs another {} MiB, but the disk has only {} MiB to spare",
+        .needed.div_ceil(1 << 20),
+        .spare >> 20
+    )]
+    NoRoomForCopy { needed: u64, spare: u64 },
     /// The process must end: the kernel may have dropped the written pages, so that a second sync
     /// would succeed without them.
     #[error("syncing {STORE_PATH} failed: {why}")]
@@ -32,7 +39,9 @@ impl StoreError {
     /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
         match self {
-            Self::CatchingUp { .. } | Self::Io { .. } => RetryClass::SameRequest,
+            Self::CatchingUp { .. } | Self::Io { .. } | Self::NoRoomForCopy { .. } => {
+                RetryClass::SameRequest
+            }
             Self::Damaged { .. } | Self::SyncFailed { .. } => RetryClass::Never,
         }
     }

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use bytes::Bytes;
 use tidings_log::page_file::{PageFile, STORE_DIR, STORE_PATH};
 use tidings_log::{Reader, small_file};
 use tidings_types::offset::LogIndex;
@@ -14,7 +15,7 @@ use crate::error::StoreError;
 use crate::row_file::{Coverage, RowFile};
 use crate::write_batch::WriteBatch;
 
-/// The file of the first flush.
+/// The file of the first flush, or a fresh copy of the store's file.
 pub(crate) const NEW_PATH: &str = "store/new.redb";
 /// The file that receives the rows of a snapshot.
 pub(crate) const INCOMING_PATH: &str = "store/incoming.redb";
@@ -25,11 +26,27 @@ pub(crate) struct Files {
     pub(crate) reader: Reader,
     /// The file at [`INCOMING_PATH`], if it is open.
     pub(crate) incoming: Option<RowFile>,
+    /// The file at [`NEW_PATH`], while the store's file is being rewritten.
+    pub(crate) copy: Option<FreshCopy>,
+}
+
+/// A file with the same rows as the store's file, as far as their keys are below `end`.
+pub(crate) struct FreshCopy {
+    pub(crate) file: RowFile,
+    pub(crate) end: Bytes,
+}
+
+impl FreshCopy {
+    /// Repeats a commit of the store's file. `None` if that fails, and the copy must start again.
+    pub(crate) fn follow(self, batch: &WriteBatch, coverage: Coverage) -> Option<Self> {
+        let (copied, _) = batch.excerpt(&(Bytes::new()..self.end.clone()), usize::MAX);
+        Some(Self { file: self.file.write(&copied, coverage).ok()?, end: self.end })
+    }
 }
 
 impl Files {
     pub(crate) const fn new(reader: Reader) -> Self {
-        Self { reader, incoming: None }
+        Self { reader, incoming: None, copy: None }
     }
 
     /// `None` if the file does not exist.

@@ -41,6 +41,8 @@ mod reads;
 
 mod transfer;
 
+mod rewrite;
+
 #[cfg(test)]
 mod store_test;
 

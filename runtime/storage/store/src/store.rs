@@ -156,16 +156,16 @@ impl Store {
         let free_bytes = self.0.reader.disk().free_bytes()?;
         let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);
         if batch.disk_bytes_max() <= step_bytes && LAST_FREE_BYTES <= free_bytes {
-            self.commit(&files, batch, after)?;
+            self.commit(&mut files, batch, after)?;
         } else {
             for part in batch.split(step_bytes).into_iter().filter(|it| 0 < it.n_bytes()) {
                 let has_new_rows = part.rows().any(|(_, value)| value.is_some());
                 if has_new_rows && self.0.reader.disk().free_bytes()? < LAST_FREE_BYTES {
                     return Err(StoreError::Io { why: "the disk is full".to_owned() });
                 }
-                self.commit(&files, &part, Coverage { complete: before.complete, ..after })?;
+                self.commit(&mut files, &part, Coverage { complete: before.complete, ..after })?;
             }
-            self.commit(&files, &WriteBatch::default(), after)?;
+            self.commit(&mut files, &WriteBatch::default(), after)?;
         }
         files.flushed(after.complete);
         Ok(frozen)
@@ -173,10 +173,11 @@ impl Store {
 
     fn commit(
         &self,
-        files: &Files,
+        files: &mut Files,
         batch: &WriteBatch,
         coverage: Coverage,
     ) -> Result<(), StoreError> {
+        let copy = files.copy.take();
         let before = self.layers().file.clone();
         let written = match &before {
             Some(file) => file.write(batch, coverage).inspect_err(|_| self.reopen(files, file))?,
@@ -187,6 +188,7 @@ impl Store {
             }
         };
         self.layers().file = Some(Arc::new(written));
+        files.copy = copy.and_then(|copy| copy.follow(batch, coverage));
         Ok(())
     }
 

@@ -539,3 +539,36 @@ fn file_of_another_cluster_is_refused() {
         assert!(opened.err().unwrap().to_string().contains("it belongs to cluster"));
     }
 }
+
+/// Rows change and are flushed between the steps, on both sides of the last copied key.
+#[test]
+fn rewritten_file_has_all_rows_and_no_deleted_bytes() {
+    const SECRET: &[u8] = b"the address of a customer";
+    let has_secret = |disk: &MemoryDisk| {
+        let names = disk.list("store").unwrap();
+        let mut files = names.iter().map(|name| disk.bytes(&format!("store/{name}")).unwrap());
+        files.any(|bytes| String::from_utf8_lossy(&bytes).contains("address of a customer"))
+    };
+    let (mut subject, mut rng) = (Subject::new(), SplitMix::new(1));
+    subject.apply((0..100).map(|number| put(number, "other")).chain([put(50, SECRET)]).collect());
+    subject.flush().unwrap();
+    subject.apply(vec![StoreWrite::Delete { table: TABLE, key: key(50) }]);
+    subject.flush().unwrap();
+    assert!(has_secret(&subject.disk), "a free page has the row");
+
+    subject.disk.set_free_bytes(4 << 10);
+    assert!(matches!(subject.store.rewrite(), Err(StoreError::NoRoomForCopy { .. })));
+    subject.disk.set_free_bytes(1 << 30);
+    let mut n_steps = 0;
+    while !subject.store.rewrite().unwrap() {
+        n_steps += 1;
+        subject.apply(vec![put(n_steps, "new"), put(99 - n_steps, "new")]);
+        subject.apply_random(&mut rng, 40);
+        subject.flush().unwrap();
+    }
+    subject.check_all();
+    subject.restart(CrashOutcome::NOTHING);
+    subject.replay(0);
+    subject.check_all();
+    assert!(2 < n_steps && !has_secret(&subject.disk));
+}

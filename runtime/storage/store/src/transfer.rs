@@ -71,6 +71,7 @@ impl Store {
             files.incoming = Some(file);
             return Ok(page.next());
         }
+        files.copy = None;
         files.rename_into_place(INCOMING_PATH)?;
         let replaced = self.layers().install(Arc::new(file));
         // Their memory is freed after the lock is released.

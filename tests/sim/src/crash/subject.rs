@@ -55,7 +55,9 @@ impl From<ReadError> for Stop {
 impl From<StoreError> for Stop {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::Io { .. } | StoreError::SyncFailed { .. } => Self::Disk(error.to_string()),
+            StoreError::Io { .. }
+            | StoreError::SyncFailed { .. }
+            | StoreError::NoRoomForCopy { .. } => Self::Disk(error.to_string()),
             StoreError::Damaged { .. } => Self::Refused(error.to_string()),
             StoreError::CatchingUp { .. } => Self::Wrong(error.to_string()),
         }

@@ -244,8 +244,12 @@ impl Simulation {
             drop(store.writer.write(store.writing));
         }
         if let Some(task) = store.checkpoints.pop_front() {
-            let is_store =
-                matches!(task, Task::Replica(DiskTask::FlushStore | DiskTask::ImportRows { .. }));
+            let is_store = matches!(
+                task,
+                Task::Replica(
+                    DiskTask::FlushStore | DiskTask::ImportRows { .. } | DiskTask::Wipe(_)
+                )
+            );
             disk.memory().fail_after(self.rng.below(if is_store { 40 } else { 12 }));
             drop(task.run(&disk, &store.reader, &store.rows));
         }

@@ -233,7 +233,8 @@ impl Simulation {
                 DiskTask::WriteCheckpoint { .. }
                 | DiskTask::WriteSnapshot { .. }
                 | DiskTask::FlushStore
-                | DiskTask::ImportRows { .. },
+                | DiskTask::ImportRows { .. }
+                | DiskTask::Wipe(_),
             ) => {
                 self.record_checkpoint(at, &task);
                 let delay = MS + self.disk_delay(at);

@@ -2,6 +2,8 @@
 //!
 //! Variant numbers are persisted: variants may only be added at the end.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -281,6 +283,12 @@ pub enum Command {
     },
     /// Lowers the sizes of topics whose events were compressed or removed in the archive. The leader proposes it.
     ShrinkTopics(Vec<ArchivedSize>),
+    /// Records how far the nodes have wiped erased data from their files, and forgets old erasures. The leader
+    /// proposes it.
+    ReportWipes {
+        /// Every member of the cluster, with the last entry that its wipes have covered.
+        wiped: BTreeMap<NodeId, LogIndex>,
+    },
 }
 
 /// A change to one credential. The order is persisted.

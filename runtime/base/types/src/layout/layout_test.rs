@@ -405,6 +405,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::SkipEvents { .. } => 41,
         Command::Erase { .. } => 42,
         Command::ShrinkTopics(_) => 43,
+        Command::ReportWipes { .. } => 44,
     }
 }
 

@@ -8,6 +8,7 @@ use tidings_replica::StepTime;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::command::Command;
+use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 
 use crate::dispatcher::{Clocks, Dispatcher};
@@ -36,6 +37,7 @@ impl<R> Process<R> {
                 self.dispatch(now, |dispatcher, now| dispatcher.proposal_lost(now, token));
             }
             Work::EventsRead(read, result) => {
+                let result = self.without_erased(read.from, result);
                 self.dispatch(now, |dispatcher, now| dispatcher.end_read(now, read, result));
             }
             Work::StoreRead(result) => {
@@ -260,6 +262,18 @@ impl<R> Process<R> {
             };
             // As a piece of its own: the scan of a long backlog must not delay heartbeats and writes.
             self.work.push_back(Work::EventsRead(read, result));
+        }
+    }
+
+    /// Applies the erasures that have overtaken a read at `from`.
+    fn without_erased(&self, from: Offset, result: ReadResult) -> ReadResult {
+        match (result, self.replica()) {
+            (ReadResult::Blocks(blocks), Some(replica)) => {
+                let mut blocks = replica.reader().without_erased(blocks);
+                blocks.retain(|block| from < block.end());
+                ReadResult::Blocks(blocks)
+            }
+            (result, _) => result,
         }
     }
 

@@ -380,7 +380,8 @@ impl PubSubActor {
     fn run(&self, task: Task, myself: &ActorRef<ToPubSub>) {
         let is_flush = matches!(task, Task::Replica(DiskTask::FlushStore));
         // A test that crashes its disk during such a task would end the process.
-        let writes_rows = is_flush || matches!(task, Task::Replica(DiskTask::ImportRows { .. }));
+        let writes_rows = is_flush
+            || matches!(task, Task::Replica(DiskTask::ImportRows { .. } | DiskTask::Wipe(_)));
         let is_inline = self.shared.reads_inline
             && matches!(task, Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_));
         let (shared, myself) = (Arc::clone(&self.shared), myself.clone());
@@ -467,6 +468,9 @@ fn note_written(shared: &Shared, written: &Written) {
     let (last_error, error) = match written {
         Written::Checkpoint(outcome) => (&shared.checkpoint_error, outcome.clone().err()),
         Written::Archive(outcome) => (&shared.archive_error, outcome.clone().err()),
+        Written::Wipe(outcome) => {
+            (&shared.wipe_error, outcome.as_ref().err().map(ToString::to_string))
+        }
         Written::Store(outcome) => {
             (&shared.store_error, outcome.as_ref().err().map(ToString::to_string))
         }

@@ -109,6 +109,8 @@ pub struct LogReport {
     pub archive_error: Option<String>,
     /// Why the last write to the store, or the last check of its file, has failed.
     pub store_error: Option<String>,
+    /// Why the last step of a wipe has failed.
+    pub wipe_error: Option<String>,
     /// The memory of the writes that the store has not flushed yet.
     pub store_buffer_bytes: u64,
 }
@@ -158,6 +160,7 @@ impl Reports {
                 checkpoint_error: copy_of(&shared.checkpoint_error),
                 archive_error: copy_of(&shared.archive_error),
                 store_error: copy_of(&shared.store_error),
+                wipe_error: copy_of(&shared.wipe_error),
                 store_buffer_bytes: shared.storage().store.buffer_bytes() as u64,
             },
             exceeded_shares: shared.shares.refusals(|name| shared.credentials.get(name).is_some()),
@@ -199,6 +202,11 @@ impl Reports {
     /// The retention settings of this node, which apply while it leads.
     pub fn retention(&self) -> Retention {
         self.shared.retention
+    }
+
+    /// The time in which the bytes of an erasure should leave the files of this node.
+    pub fn wipe_within(&self) -> Duration {
+        self.shared.wipe_within
     }
 
     /// The time since the node has started.

@@ -11,7 +11,7 @@ use tidings_state_machine::StateMachine;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
 use tidings_types::layout::command::{Command, InstanceHost};
-use tidings_types::limits::INSTANCE_SILENT_MAX;
+use tidings_types::limits::{INSTANCE_SILENT_MAX, WIPE_WITHIN};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, service_of};
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
@@ -114,6 +114,7 @@ fn parts(node: &NodeHandle, process: (NodeId, Incarnation)) -> NodeParts {
         poison_events: Vec::new(),
         payload_bytes: 0,
         retention: Retention::FOREVER,
+        wipe_within: WIPE_WITHIN,
         carrier: Some(Arc::new(RelayCarrier { relay: Arc::clone(&node.shared.relay), process })),
         uplink: None,
         timeout_factor: node.shared.timeout_factor,

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tidings_log::Identity;
 use tidings_types::id::InstanceNonce;
 use tidings_types::layout::command::GroupStart;
-use tidings_types::limits::DRAIN_TIMEOUT;
+use tidings_types::limits::{DRAIN_TIMEOUT, WIPE_WITHIN};
 use tidings_types::name::GroupOwner;
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
@@ -144,6 +144,7 @@ pub(crate) async fn connect_and_wire(
         poison_events: Vec::new(),
         payload_bytes: 0,
         retention: Retention::FOREVER,
+        wipe_within: WIPE_WITHIN,
         carrier: Some(Arc::<Uplink>::clone(&uplink)),
         uplink: Some(Arc::clone(&uplink)),
         timeout_factor: Some(admission.timeout_factor),

@@ -37,7 +37,7 @@ use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::{
-    DRAIN_TIMEOUT, GROUP_WORKERS_MAX, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT,
+    DRAIN_TIMEOUT, GROUP_WORKERS_MAX, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
 };
 use tidings_types::name::GroupOwner;
 pub use tidings_types::retention::Retention;
@@ -91,6 +91,8 @@ pub struct NodeOptions {
     pub payload_bytes: usize,
     /// When events are deleted.
     pub retention: Retention,
+    /// The time in which the bytes of an erasure should leave the files.
+    pub wipe_within: Duration,
     /// How often the node checks all its files.
     pub scrub_interval: Duration,
     /// Is told of the activity of the node.
@@ -145,6 +147,7 @@ impl NodeOptions {
             drain_timeout: DRAIN_TIMEOUT,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
             retention: Retention::FOREVER,
+            wipe_within: WIPE_WITHIN,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
             observer: Arc::new(()),
         }
@@ -295,6 +298,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
         poison_events,
         payload_bytes: options.payload_bytes,
         retention: options.retention,
+        wipe_within: options.wipe_within,
         carrier: links.clone().map(|links| links as Arc<dyn Carrier>),
         uplink: None,
         timeout_factor: (links.is_some() || port.is_some())
@@ -522,8 +526,12 @@ fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartErr
 
     let timeouts = timeouts(options.relaxed);
     let replica_options = ReplicaOptions::new(identity.node, seed);
-    let replica_options =
-        ReplicaOptions { timeouts, retention: options.retention, ..replica_options };
+    let replica_options = ReplicaOptions {
+        timeouts,
+        retention: options.retention,
+        wipe_within: options.wipe_within,
+        ..replica_options
+    };
     let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };
     let mut outputs = Vec::new();
     let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };

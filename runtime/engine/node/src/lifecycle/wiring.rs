@@ -79,6 +79,7 @@ pub(crate) struct NodeParts {
     pub(crate) poison_events: Vec<PoisonEvent>,
     pub(crate) payload_bytes: usize,
     pub(crate) retention: Retention,
+    pub(crate) wipe_within: Duration,
     /// The links to other nodes; `None` on a lone node.
     pub(crate) carrier: Option<Arc<dyn Carrier>>,
     /// The carrier of an instance.
@@ -148,6 +149,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         checkpoint_error: Mutex::default(),
         archive_error: Mutex::default(),
         store_error: Mutex::default(),
+        wipe_error: Mutex::default(),
         halted: Mutex::default(),
         credentials: CredentialTable::default(),
         shares: Shares::default(),
@@ -171,6 +173,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         admin: OnceLock::new(),
         is_crash_reported: watch::Sender::new(node_parts.poison_events.is_empty()),
         retention: node_parts.retention,
+        wipe_within: node_parts.wipe_within,
         is_draining: AtomicBool::new(false),
         is_drained: AtomicBool::new(false),
         blockage: Mutex::default(),

@@ -76,6 +76,7 @@ pub(crate) fn node_problems(
     problems.extend(checkpoint_failed(name, &node.log));
     problems.extend(archive_failed(name, &node.log));
     problems.extend(store_failed(name, &node.log));
+    problems.extend(wipe_failed(name, &node.log));
     problems.extend(schema_problems(schemas));
     problems.extend(node.exceeded_shares.iter().map(share_exceeded));
     problems.extend(spans_not_exported(name, node));
@@ -216,6 +217,18 @@ fn store_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
         error: Some(log.store_error.clone()?),
         command: "tidings node ls".to_owned(),
         ..problem(3, "store_failed", format!("{name} cannot use the file of its store"))
+    })
+}
+
+fn wipe_failed(name: &str, log: &LogReport) -> Option<ProblemInfo> {
+    Some(ProblemInfo {
+        detail: "No read returns the erased data, but its bytes stay in the files of this node. A wipe needs room \
+                 for a second copy of store/rows.redb. Free some disk space, or replace the node. It tries again \
+                 at least every two minutes."
+            .to_owned(),
+        error: Some(log.wipe_error.clone()?),
+        command: "tidings node ls".to_owned(),
+        ..problem(3, "wipe_failed", format!("{name} cannot wipe erased data from its files"))
     })
 }
 

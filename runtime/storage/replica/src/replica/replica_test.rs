@@ -42,6 +42,8 @@ mod snapshot_test;
 
 mod store_test;
 
+mod wipe_test;
+
 const TOPIC: TopicId = TopicId::new(1);
 const SEGMENT_BYTES: u64 = 256 * 1024;
 /// Entries that are kept in memory.

@@ -115,6 +115,10 @@ fn execute(
             found.state_bytes_max = n_bytes;
             Ok(CommandReply::Done)
         }
+        Command::ReportWipes { wiped } => {
+            state.erasures.report(wiped, state.ts_ms);
+            Ok(CommandReply::Done)
+        }
         Command::ShrinkTopics(sizes) => {
             sizes.iter().for_each(|size| state.shrink_topic(size));
             Ok(CommandReply::Done)

@@ -31,7 +31,11 @@ impl LogWriter {
             }
             #[cfg(any(test, feature = "testkit"))]
             Self::Inline(writer) => {
+                let needs_maintenance = job.needs_maintenance();
                 let persisted = writer.write(vec![job]).expect("a memory disk does not fail");
+                if needs_maintenance {
+                    writer.prepare().expect("a memory disk does not fail");
+                }
                 // This fails only if the actor is stopping, and then the result is not needed.
                 let _ = pubsub.cast(ToPubSub::Input(Input::Written(persisted)));
             }

@@ -1,0 +1,72 @@
+//! The filter that turns erased events into gaps.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tidings_types::erasure::Erasure;
+use tidings_types::id::TopicId;
+use tidings_types::offset::LogIndex;
+
+use crate::block::Block;
+
+/// A set of erasures. An event costs one lookup, however many there are, and a block that no erasure can
+/// concern is not read.
+#[derive(Debug, Default)]
+pub struct ErasureFilter {
+    by_key_hash: BTreeMap<u64, Vec<Arc<Erasure>>>,
+    /// The last entry with erased events, for each topic that an erasure names.
+    through: BTreeMap<TopicId, LogIndex>,
+    /// The same for the erasures of all topics.
+    all_through: LogIndex,
+}
+
+impl ErasureFilter {
+    pub(crate) fn add(&mut self, erasure: &Arc<Erasure>) {
+        for key in &erasure.scope.keys {
+            self.by_key_hash.entry(key.hash).or_default().push(Arc::clone(erasure));
+        }
+        match &erasure.scope.topics {
+            None => self.all_through = self.all_through.max(erasure.through),
+            Some(topics) => {
+                for &topic in topics {
+                    let through = self.through.entry(topic).or_default();
+                    *through = erasure.through.max(*through);
+                }
+            }
+        }
+    }
+
+    /// Whether the topic can have erased events.
+    pub fn has_topic(&self, topic: TopicId) -> bool {
+        LogIndex::ZERO < self.through(topic)
+    }
+
+    /// Whether the block can have erased events.
+    pub(crate) fn concerns(&self, block: &Block) -> bool {
+        block.index <= self.through(block.offset_range.topic)
+    }
+
+    fn through(&self, topic: TopicId) -> LogIndex {
+        self.through.get(&topic).copied().unwrap_or_default().max(self.all_through)
+    }
+
+    /// The same offsets, with gaps in place of the erased events.
+    pub fn apply(&self, block: Block) -> Vec<Block> {
+        if !self.concerns(&block) {
+            return vec![block];
+        }
+        let (topic, index) = (block.offset_range.topic, block.index);
+        block.retain(|_, event| {
+            let mut erasures = self.by_key_hash.get(&event.key_hash).into_iter().flatten();
+            !erasures.any(|erasure| erasure.hides(topic, index, event))
+        })
+    }
+}
+
+impl<'a> FromIterator<&'a Arc<Erasure>> for ErasureFilter {
+    fn from_iter<I: IntoIterator<Item = &'a Arc<Erasure>>>(erasures: I) -> Self {
+        let mut filter = Self::default();
+        erasures.into_iter().for_each(|erasure| filter.add(erasure));
+        filter
+    }
+}

@@ -1,0 +1,99 @@
+//! The log's part of a wipe, which removes the bytes of erased events from all files.
+//!
+//! ```text
+//!   WIPED   index u64 · crc32c u32
+//! ```
+
+use std::collections::BTreeSet;
+use std::io;
+
+use tidings_types::id::TopicId;
+use tidings_types::offset::{LogIndex, Offset};
+
+use crate::error::ReadError;
+use crate::reader::Reader;
+use crate::write_job::Rolled;
+use crate::{archive_index, checkpoint, segment, small_file};
+
+/// Located next to IDENTITY. It names the last entry that a finished wipe has covered.
+const FILE: &str = "WIPED";
+
+/// All of these calls wait for the disk.
+impl Reader {
+    /// The files have no bytes of the erasures up to this entry. Zero if its record is missing or damaged, which
+    /// only costs another wipe.
+    ///
+    /// # Errors
+    /// If the record cannot be read.
+    pub fn read_wiped(&self) -> Result<LogIndex, ReadError> {
+        let bytes = small_file::read(self.disk(), FILE).map_err(failed("reading", FILE))?;
+        let record = bytes.as_deref().and_then(<[u8]>::split_first_chunk::<8>);
+        let intact = record.filter(|(index, crc)| crc32c::crc32c(*index).to_le_bytes() == **crc);
+        Ok(LogIndex::new(intact.map_or(0, |(index, _)| u64::from_le_bytes(*index))))
+    }
+
+    /// Reads the next archive file that can have erased events, and rewrites it if it has some. `from` is a topic
+    /// and an offset, at first the smallest. Returns the next `from`, or `None` after the last file.
+    ///
+    /// # Errors
+    /// If the file cannot be read or replaced.
+    pub fn wipe_archive_file(
+        &self,
+        from: (TopicId, Offset),
+    ) -> Result<Option<(TopicId, Offset)>, ReadError> {
+        // A copy that has read its events before the erasure must add its file first.
+        drop(self.shared.archive_writer());
+        let later = self.archive().files().into_iter().filter(|it| from < (it.topic, it.end));
+        let mut topics = later.map(|name| name.topic);
+        let Some(topic) = topics.find(|&topic| self.shared.erasures().has_topic(topic)) else {
+            return Ok(None);
+        };
+        let offset = if topic == from.0 { from.1 } else { Offset::ZERO };
+        let filter = |block| self.shared.erasures().apply(block);
+        let end = self.archive().rewrite(topic, offset, filter)?;
+        Ok(Some((topic, end.unwrap_or(Offset::new(u64::MAX)))))
+    }
+
+    /// Ends a wipe of the entries up to `through`: removes older checkpoints and unused archive files, makes all
+    /// removals durable, and records the wipe. Returns `false`, and does nothing, until the writer has removed the
+    /// segments before the roll.
+    ///
+    /// # Errors
+    /// If a file cannot be removed or written.
+    pub fn finish_wipe(&self, through: LogIndex, rolled: Rolled) -> Result<bool, ReadError> {
+        let disk = self.disk();
+        let names = disk.list(segment::DIR).map_err(failed("listing", segment::DIR))?;
+        let mut numbers = names.iter().filter_map(|name| segment::number_of(name));
+        if numbers.any(|number| number < rolled.segment) {
+            return Ok(false);
+        }
+        disk.sync_dir(segment::DIR).map_err(failed("syncing", segment::DIR))?;
+        // The segments are gone, so the purge is durable, and no start needs an older checkpoint.
+        checkpoint::remove_before(disk, through).map_err(failed("wiping", checkpoint::DIR))?;
+        self.remove_unused_archive_files().map_err(failed("wiping", archive_index::DIR))?;
+        let index = through.get().to_le_bytes();
+        small_file::replace(disk, "", FILE, &[&index, &crc32c::crc32c(&index).to_le_bytes()])
+            .map_err(failed("writing", FILE))?;
+        Ok(true)
+    }
+
+    /// Goes by the directory, because a write that has failed can leave a file that the archive does not know.
+    fn remove_unused_archive_files(&self) -> io::Result<()> {
+        let _writing = self.shared.archive_writer();
+        let (disk, cluster) = (self.disk(), self.cluster());
+        let used = self.archive().files().into_iter();
+        let used: BTreeSet<_> = used.map(|name| archive_index::file_name(cluster, name)).collect();
+        let prefix = archive_index::file_name(cluster, "");
+        disk.make_dir(archive_index::DIR)?;
+        for name in disk.list(archive_index::DIR)? {
+            if name.starts_with(&prefix) && !used.contains(&name) {
+                small_file::remove(disk, &format!("{}/{name}", archive_index::DIR))?;
+            }
+        }
+        disk.sync_dir(archive_index::DIR)
+    }
+}
+
+fn failed(what: &'static str, path: &'static str) -> impl FnOnce(io::Error) -> ReadError {
+    move |source| ReadError::Io { what: format!("{what} {path}"), source }
+}

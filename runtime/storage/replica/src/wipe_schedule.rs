@@ -1,0 +1,215 @@
+//! Wipe schedule: when a replica removes the bytes of erased data from its files, and in which order.
+//!
+//! ```text
+//!   due ─▶ log rolled ─▶ archive rewritten ─▶ checkpoint ─▶ purge ─▶ store rewritten ─▶ old files removed
+//! ```
+//!
+//! A wipe covers all entries that were applied when it began. The events that its purge copies to the archive have
+//! passed the filter of the reader, and its checkpoint has flushed the deletions of rows. Each step can be
+//! repeated, so after a crash the wipe simply starts again.
+
+use std::time::Duration;
+
+use tidings_log::{Persisted, Rolled};
+use tidings_state_machine::StateMachine;
+use tidings_types::id::NodeId;
+use tidings_types::limits::TICK;
+use tidings_types::offset::LogIndex;
+
+use crate::wipe_task::WipeTask;
+
+/// The pause after a step that has failed doubles, from the first value to the second.
+const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
+/// The entries before the checkpoint stay this long. Only a leader knows whether a follower needs them, but this
+/// replica may be about to lead, and a backup may be reading them.
+const PURGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The wipes of one replica. One wipe runs at a time.
+#[derive(Debug)]
+pub(crate) struct WipeSchedule {
+    /// A wipe begins this long after its oldest erasure.
+    delay: Duration,
+    /// The last entry that a finished wipe has covered.
+    wiped: LogIndex,
+    /// The cluster time of the next wipe, and the last entry with erased data when that time was computed.
+    due: Option<(u64, LogIndex)>,
+    running: Option<Wipe>,
+}
+
+#[derive(Debug)]
+struct Wipe {
+    through: LogIndex,
+    rolled: Rolled,
+    phase: Phase,
+    paused_until: Duration,
+    retry_after: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Phase {
+    RollDue,
+    Rolling { job: u64 },
+    TaskDue(WipeTask),
+    TaskRunning(WipeTask),
+    Checkpointing,
+    Purging,
+}
+
+/// The log and the checkpoints of a replica, as far as a wipe depends on them.
+#[derive(Clone, Copy)]
+pub(crate) struct LogProgress {
+    pub(crate) applied: LogIndex,
+    /// The newest durable checkpoint.
+    pub(crate) checkpoint: LogIndex,
+    pub(crate) can_checkpoint: bool,
+    pub(crate) purged: LogIndex,
+}
+
+/// The next action of a wipe.
+pub(crate) enum WipeStep {
+    /// Roll the log, and call [`WipeSchedule::roll_started`].
+    Roll,
+    /// Write a checkpoint of the applied state.
+    Checkpoint,
+    Run(WipeTask),
+}
+
+impl WipeSchedule {
+    /// Half of the time `within` collects erasures, and the other half is for the work.
+    pub(crate) fn new(within: Duration, wiped: LogIndex) -> Self {
+        Self { delay: within / 2, wiped, due: None, running: None }
+    }
+
+    pub(crate) const fn wiped(&self) -> LogIndex {
+        self.wiped
+    }
+
+    pub(crate) const fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Whether this node must start a wipe at this cluster time.
+    pub(crate) fn is_due(&mut self, state: &StateMachine, node: NodeId, now_ms: u64) -> bool {
+        let last = state.last_erased_entry();
+        if self.is_running() || last <= self.wiped {
+            return false;
+        }
+        if self.due.is_none_or(|(_, computed_at)| computed_at != last) {
+            self.due = Some((state.wipe_due_ms(self.wiped, self.delay), last));
+        }
+        // The others believe that the bytes are gone, but this directory is an old copy.
+        let is_rolled_back = self.wiped < state.wiped(node);
+        is_rolled_back || self.due.is_some_and(|(due_ms, _)| due_ms <= now_ms)
+    }
+
+    pub(crate) fn start(&mut self, through: LogIndex) {
+        self.due = None;
+        self.running = Some(Wipe {
+            through,
+            rolled: Rolled::default(),
+            phase: Phase::RollDue,
+            paused_until: Duration::ZERO,
+            retry_after: RETRY_AFTER_MIN,
+        });
+    }
+
+    pub(crate) fn next_step(&mut self, log: LogProgress, now: Duration) -> Option<WipeStep> {
+        let wipe = self.running.as_mut()?;
+        let needed = wipe.needed();
+        match wipe.phase {
+            Phase::Checkpointing if needed <= log.checkpoint => {
+                (wipe.phase, wipe.paused_until) = (Phase::Purging, now + PURGE_DELAY);
+                None
+            }
+            _ if now < wipe.paused_until => None,
+            Phase::RollDue => Some(WipeStep::Roll),
+            Phase::Checkpointing if needed <= log.applied && log.can_checkpoint => {
+                // The pause matters only if the checkpoint fails.
+                wipe.back_off(now);
+                Some(WipeStep::Checkpoint)
+            }
+            Phase::Purging if needed <= log.purged => Some(wipe.run(WipeTask::RewriteStore)),
+            Phase::TaskDue(task) => Some(wipe.run(task)),
+            Phase::Rolling { .. }
+            | Phase::TaskRunning(_)
+            | Phase::Checkpointing
+            | Phase::Purging => None,
+        }
+    }
+
+    /// The entry that the log must reach, and then purge, for the running wipe. Zero if none runs.
+    pub(crate) fn needed(&self) -> LogIndex {
+        self.running.as_ref().map(Wipe::needed).unwrap_or_default()
+    }
+
+    /// Whether the log must now be purged up to [`WipeSchedule::needed`] or further.
+    pub(crate) fn wants_purge(&self, now: Duration) -> bool {
+        let wants = |wipe: &Wipe| matches!(wipe.phase, Phase::Purging) && wipe.paused_until <= now;
+        self.running.as_ref().is_some_and(wants)
+    }
+
+    pub(crate) const fn roll_started(&mut self, job: u64) {
+        if let Some(wipe) = &mut self.running {
+            wipe.phase = Phase::Rolling { job };
+        }
+    }
+
+    pub(crate) fn persisted(&mut self, done: &Persisted, now: Duration) {
+        let Some(wipe) = &mut self.running else { return };
+        if let Some(rolled) = done.rolled {
+            wipe.rolled = rolled;
+            wipe.phase = Phase::TaskDue(WipeTask::RewriteArchive { from: Default::default() });
+        } else if matches!(wipe.phase, Phase::Rolling { job } if job <= done.job) {
+            wipe.phase = Phase::RollDue;
+            wipe.back_off(now);
+        }
+    }
+
+    /// The running task has succeeded, and `rest` continues it. Returns whether the wipe has ended.
+    pub(crate) fn task_done(&mut self, rest: Option<WipeTask>, now: Duration) -> bool {
+        let Some(wipe) = &mut self.running else { return false };
+        let Wipe { phase: Phase::TaskRunning(task), through, rolled, .. } = *wipe else {
+            return false;
+        };
+        wipe.phase = match (task, rest) {
+            (WipeTask::Finish { .. }, Some(rest)) => {
+                wipe.paused_until = now + TICK;
+                Phase::TaskDue(rest)
+            }
+            (_, Some(rest)) => Phase::TaskDue(rest),
+            (WipeTask::RewriteArchive { .. }, None) => Phase::Checkpointing,
+            (WipeTask::RewriteStore, None) => Phase::TaskDue(WipeTask::Finish { through, rolled }),
+            (WipeTask::Finish { .. }, None) => {
+                (self.wiped, self.running) = (through, None);
+                return true;
+            }
+        };
+        false
+    }
+
+    pub(crate) fn task_failed(&mut self, now: Duration) {
+        if let Some(wipe) = &mut self.running
+            && let Phase::TaskRunning(task) = wipe.phase
+        {
+            wipe.phase = Phase::TaskDue(task);
+            wipe.back_off(now);
+        }
+    }
+}
+
+impl Wipe {
+    fn needed(&self) -> LogIndex {
+        self.through.max(self.rolled.max_index)
+    }
+
+    const fn run(&mut self, task: WipeTask) -> WipeStep {
+        self.phase = Phase::TaskRunning(task);
+        WipeStep::Run(task)
+    }
+
+    fn back_off(&mut self, now: Duration) {
+        self.paused_until = now + self.retry_after;
+        self.retry_after = RETRY_AFTER_MAX.min(2 * self.retry_after);
+    }
+}

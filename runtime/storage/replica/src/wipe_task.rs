@@ -1,0 +1,42 @@
+//! The disk work of a wipe, in steps that are short enough for flushes and purges to run between them.
+
+use thiserror::Error;
+use tidings_log::{ReadError, Reader, Rolled};
+use tidings_store::{Store, StoreError};
+use tidings_types::id::TopicId;
+use tidings_types::offset::{LogIndex, Offset};
+
+/// One step of a wipe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WipeTask {
+    /// Call [`Reader::wipe_archive_file`].
+    RewriteArchive { from: (TopicId, Offset) },
+    /// Call [`Store::rewrite`].
+    RewriteStore,
+    /// Call [`Reader::finish_wipe`].
+    Finish { through: LogIndex, rolled: Rolled },
+}
+
+/// Why a step of a wipe has failed. It is repeated.
+#[derive(Debug, Error)]
+pub enum WipeError {
+    #[error(transparent)]
+    Log(#[from] ReadError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl WipeTask {
+    /// Returns the task that continues this task, if work remains.
+    pub(crate) fn run(self, reader: &Reader, store: &Store) -> Result<Option<Self>, WipeError> {
+        Ok(match self {
+            Self::RewriteArchive { from } => {
+                reader.wipe_archive_file(from)?.map(|from| Self::RewriteArchive { from })
+            }
+            Self::RewriteStore => (!store.rewrite()?).then_some(self),
+            Self::Finish { through, rolled } => {
+                (!reader.finish_wipe(through, rolled)?).then_some(self)
+            }
+        })
+    }
+}

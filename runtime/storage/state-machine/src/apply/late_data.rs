@@ -1,0 +1,88 @@
+//! Finds data of an erasure that reaches the log after it, in a section that is repeated or refused.
+//!
+//! Such data gets no offset, so no read returns it. But it is in the segments, and a wipe may have begun already.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tidings_types::effect::{CommandReply, Effect};
+use tidings_types::erasure::KeyDigest;
+use tidings_types::layout::command::Command;
+use tidings_types::layout::entry::SectionKind;
+use tidings_types::layout::key_transactions::KeyTransactions;
+use tidings_types::layout::records::Records;
+
+use crate::state::StateMachine;
+
+/// For this time after an erasure, sections that store nothing are searched for its keys.
+const KEYS_WATCHED_MS: u64 = 600_000;
+/// An outcome does not name its key. So for this time after an erasure, every refused outcome of its topics counts.
+const OUTCOMES_WATCHED_MS: u64 = 60_000;
+
+/// Whether an erasure is so new that [`find`] must see each section.
+pub(super) fn is_watching(state: &StateMachine) -> bool {
+    state.erasures.remembered().next().is_some()
+        && state.ts_ms.saturating_sub(state.erasures.newest_ms) < KEYS_WATCHED_MS
+}
+
+/// Looks at a section that was applied with these effects.
+pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, effects: &[Effect]) {
+    let mut keys = dropped_keys(kind, body, effects).unwrap_or_default();
+    let mut refused_topics = BTreeSet::new();
+    for effect in effects {
+        match effect {
+            Effect::DuplicateEmitted { event, .. } => keys.insert(KeyDigest::of(event.key())),
+            Effect::OutcomeRefused { topic, .. } => refused_topics.insert(*topic),
+            _ => continue,
+        };
+    }
+    if keys.is_empty() && refused_topics.is_empty() {
+        return;
+    }
+    let now_ms = state.ts_ms;
+    state.erasures.note_late_data(state.applied, |erasure| {
+        let (age_ms, scope) = (now_ms.saturating_sub(erasure.ts_ms), &erasure.scope);
+        age_ms < KEYS_WATCHED_MS && !scope.keys.is_disjoint(&keys)
+            || age_ms < OUTCOMES_WATCHED_MS && refused_topics.iter().any(|&it| scope.has_topic(it))
+    });
+}
+
+/// The keys of a section, unless all its data was stored.
+fn dropped_keys(kind: SectionKind, body: Bytes, effects: &[Effect]) -> Option<BTreeSet<KeyDigest>> {
+    let sections = match (kind, effects) {
+        (SectionKind::Records, [accepted @ .., Effect::BatchReply(reply)])
+            if accepted.is_empty() || !reply.duplicates.is_empty() =>
+        {
+            vec![body]
+        }
+        (SectionKind::KeyTransactions, []) => {
+            let transactions = KeyTransactions::parse(body).ok()?.transactions;
+            return Some(transactions.iter().map(|it| KeyDigest::of(&it.key)).collect());
+        }
+        (SectionKind::Command, [.., Effect::CommandApplied { reply, .. }])
+            if reply.as_ref().map_or(true, has_duplicates) =>
+        {
+            published_by(Command::parse(&body).ok()?)
+        }
+        _ => return None,
+    };
+    let events = sections.into_iter().flat_map(Records::parse).flat_map(|it| it.events().flatten());
+    Some(events.map(|event| KeyDigest::of(event.key())).collect())
+}
+
+fn has_duplicates(reply: &CommandReply) -> bool {
+    match reply {
+        CommandReply::Scheduled(duplicates) => !duplicates.is_empty(),
+        CommandReply::Appended { n_duplicates } => 0 < *n_duplicates,
+        _ => false,
+    }
+}
+
+/// The records sections of a command that publishers repeat.
+fn published_by(command: Command) -> Vec<Bytes> {
+    match command {
+        Command::Schedule { records } => vec![records.into()],
+        Command::AppendFromSource { sections, .. } => sections,
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,56 @@
+//! Queries about wipes: which erasures a node or a backup must still remove from its files, and when.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_types::erasure::Erasure;
+use tidings_types::id::NodeId;
+use tidings_types::offset::LogIndex;
+use tidings_types::seam::millis;
+
+use crate::state::StateMachine;
+
+impl StateMachine {
+    /// The last entry that the reported wipes of a node have covered.
+    pub fn wiped(&self, node: NodeId) -> LogIndex {
+        self.erasures.by_node.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Whether a node has reported that its files have no bytes of this erasure.
+    pub fn has_wiped(&self, node: NodeId, erasure: &Erasure) -> bool {
+        self.erasures.last_entry_of(erasure) <= self.wiped(node)
+    }
+
+    /// The last entry that has data of an erasure, or the erasure itself. Zero if nothing was ever erased.
+    pub const fn last_erased_entry(&self) -> LogIndex {
+        self.erasures.last_entry
+    }
+
+    /// The erasures of later entries, pending or wiped. Some are missing if `index` is before
+    /// [`StateMachine::last_forgotten_erasure`].
+    pub fn erasures_after(&self, index: LogIndex) -> impl Iterator<Item = &Arc<Erasure>> {
+        self.erasures.remembered().filter(move |erasure| index < erasure.index)
+    }
+
+    /// The entry of the newest erasure whose keys are no longer known.
+    pub const fn last_forgotten_erasure(&self) -> LogIndex {
+        self.erasures.last_forgotten
+    }
+
+    /// The cluster time in milliseconds for the next wipe of a node whose wipes have covered the entries up to
+    /// `wiped`, or `u64::MAX`. An erasure that is not urgent waits for `delay`.
+    pub fn wipe_due_ms(&self, wiped: LogIndex, delay: Duration) -> u64 {
+        let due_ms = |erasure: &Arc<Erasure>| match erasure.is_urgent {
+            true => 0,
+            false => erasure.ts_ms.saturating_add(millis(delay)),
+        };
+        let open = self.erasures.remembered().filter(|it| wiped < self.erasures.last_entry_of(it));
+        open.map(due_ms).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether a report with this progress of all members would change the state at this cluster time.
+    pub fn is_wipe_report_due(&self, wiped: &BTreeMap<NodeId, LogIndex>, now_ms: u64) -> bool {
+        self.erasures.by_node != *wiped || 0 < self.erasures.n_expired(now_ms)
+    }
+}
