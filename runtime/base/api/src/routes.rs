@@ -10,8 +10,8 @@ use serde_json::Value;
 use crate::endpoint::{Endpoint, HasBody, Permission, routes};
 #[allow(clippy::wildcard_imports, reason = "the table names most types of these modules")]
 use crate::{
-    backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, events::*,
-    fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*,
+    backup::*, bridges::*, chain::*, cluster::*, credentials::*, dead_letters::*, erasures::*,
+    events::*, fields::*, groups::*, instances::*, leases::*, problem::*, publish::*, request::*,
     schedules::*, schemas::*, services::*, state::*, test_mode::*, topics::*,
 };
 
@@ -134,6 +134,13 @@ routes! {
         /// Delete dead letters.
         Discard(group) = POST "/v1/groups/{group}/dead/discard" for Operator,
             body SelectionRequest => 200, json DiscardInfo;
+    }
+    "erasures" {
+        /// Erase the events, dead letters, scheduled events, replies and state of keys. While the status is 202, send
+        /// the request again with the `cursor` of the response. Repeating an erasure is harmless.
+        Erase() = POST "/v1/erasures" for Operator, body EraseRequest => 200 | 202, json EraseInfo;
+        /// List the erasures whose bytes some node has not wiped yet.
+        ListErasures() = GET "/v1/erasures" for Operator, query ErasureQuery => 200, json ErasureList;
     }
     "services" {
         /// List the supervision trees of this node.

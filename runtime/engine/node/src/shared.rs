@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -140,6 +140,8 @@ pub(crate) struct Shared {
     pub(crate) timeout_factor: Option<u32>,
     /// The latest error of an instance, for its report.
     pub(crate) last_error: Mutex<Option<LastError>>,
+    /// Wall time of the last erasure that this process has learned of, or 0.
+    pub(crate) erased_at_ms: AtomicU64,
     /// Which node leads.
     pub(crate) leader: Mutex<Leader>,
     /// Answers HTTP requests that other nodes send to the leader.
@@ -203,6 +205,20 @@ impl Shared {
         let is_new = last.as_ref().is_none_or(|last| last.message != message);
         *last = Some(LastError { at_ms: self.clock.wall_ms(), message });
         is_new
+    }
+
+    /// An erasure was applied at this wall time. Any error of a handler may quote its events, so all are forgotten.
+    pub(crate) fn forget_error_texts(&self, erased_at_ms: u64) {
+        self.registry.forget_error_texts();
+        self.instances.forget_error_texts();
+        self.bridges.values().for_each(|bridge| bridge.forget_error_text());
+        self.backlogs.clear();
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.erased_at_ms.store(erased_at_ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn erased_at_ms(&self) -> u64 {
+        self.erased_at_ms.load(Ordering::Relaxed)
     }
 
     /// Asks the program to end the process.

@@ -14,6 +14,7 @@ use tidings_node::handle::reader::EventReader;
 use tidings_node::handle::reports::{NodeReport, Reports};
 use tidings_types::id::NodeId;
 
+use crate::erasures::jobs::Jobs;
 use crate::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;
@@ -37,6 +38,7 @@ pub struct Admin {
     pub(crate) peer_views: Mutex<BTreeMap<NodeId, PeerView>>,
     pub(crate) history: Mutex<History>,
     pub(crate) problem_log: Mutex<ProblemLog>,
+    pub(crate) erasure_jobs: Mutex<Jobs>,
     pub(crate) metrics: Metrics,
 }
 
@@ -67,6 +69,7 @@ impl Admin {
             peer_views: Mutex::default(),
             history: Mutex::default(),
             problem_log: Mutex::default(),
+            erasure_jobs: Mutex::default(),
             metrics: Metrics::new(&recorder.metrics),
             recorder,
         });

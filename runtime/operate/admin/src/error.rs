@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_replica::RemovalRefused;
+use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{KEY_BYTES_MAX, STATE_BYTES_MAX};
@@ -57,6 +58,25 @@ impl FindError {
             Self::Command(command) => command.retry(),
         }
     }
+}
+
+/// Keys were not erased. Only after [`EraseError::Interrupted`] may a part of their data be gone.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum EraseError {
+    #[error("an erasure takes 1 to {ERASURE_KEYS_MAX} keys, not {n_keys}")]
+    KeyCount { n_keys: usize },
+    #[error("a key has 1 to {KEY_BYTES_MAX} bytes, not {n_bytes}")]
+    BadKey { n_bytes: usize },
+    /// `places` says which groups have how many such events.
+    #[error("events of the keys are not handled yet: {places}")]
+    Unhandled { places: String },
+    #[error("{n_running} erasures and dry runs are running, which is the limit")]
+    Busy { n_running: usize },
+    #[error("the erasure was interrupted: {reason}")]
+    Interrupted { reason: String },
+    /// A topic or a group does not exist, or the search has failed.
+    #[error(transparent)]
+    Find(#[from] FindError),
 }
 
 /// A dead letter could not be edited.

@@ -16,6 +16,7 @@ mod bridges;
 mod cluster;
 mod credentials;
 mod dead_letters;
+mod erasures;
 mod events;
 mod gauges;
 mod groups;

@@ -126,6 +126,8 @@ pub(crate) struct Metrics {
     pub(crate) disk_free_bytes: Gauge,
     pub(crate) store_buffer_bytes: Gauge,
     pub(crate) safe_to_stop: Gauge,
+    pub(crate) erasures_pending: Gauge,
+    pub(crate) erasures_overdue: Gauge,
     pub(crate) problem_severity: Family<ProblemLabel, Gauge>,
     pub(crate) certificate_expiry: Family<CertificateLabel, Gauge>,
     requests: RequestMetrics,
@@ -177,6 +179,10 @@ impl Metrics {
         r.register("store_buffer_bytes", text, self.store_buffer_bytes.clone());
         let text = "1 if publishing and delivery continue when this node stops";
         r.register("safe_to_stop", text, self.safe_to_stop.clone());
+        let text = "Erasures whose bytes some node has not wiped yet";
+        r.register("erasures_pending", text, self.erasures_pending.clone());
+        let text = "Pending erasures that are older than retention.wipe_within";
+        r.register("erasures_overdue", text, self.erasures_overdue.clone());
         let text = "Severity of each problem in the status, from 1 to 5, while the problem lasts";
         r.register("problem_severity", text, self.problem_severity.clone());
         let text = "When the certificate in use expires, in seconds since 1970";

@@ -21,6 +21,7 @@ use crate::problems::text::{count, problem};
 pub(crate) mod cycle;
 pub(crate) mod disk;
 pub(crate) mod duplicates;
+pub(crate) mod erasures;
 mod group;
 mod instance;
 pub(crate) mod log;

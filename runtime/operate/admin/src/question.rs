@@ -23,6 +23,8 @@ pub(crate) enum Question {
     Drain,
     /// Stops waiting for these nodes after a cut of the log. The answer says whether the node has waited.
     ContinueWithout(Vec<NodeId>),
+    /// Keys were erased. The node answers once it has forgotten them.
+    ForgetErased,
 }
 
 impl Admin {
@@ -36,6 +38,7 @@ impl Admin {
             Question::Incidents => json(&self.own_incidents()),
             Question::ServiceTree(name) => json(&self.reports.service_tree(&name)),
             Question::RestartService(name) => json(&self.control.restart_service(&name)),
+            Question::ForgetErased => json(&self.forget_erased().await),
             Question::Drain => {
                 self.control.drain();
                 json(&true)

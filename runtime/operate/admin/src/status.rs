@@ -139,6 +139,7 @@ impl Admin {
         problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
+        problems.extend(self.check_wipes().await?);
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {

@@ -31,6 +31,7 @@ pub(crate) mod chain;
 pub(crate) mod cluster;
 pub(crate) mod credentials;
 pub(crate) mod dead_letters;
+pub(crate) mod erasures;
 pub(crate) mod events;
 pub(crate) mod files;
 pub(crate) mod groups;

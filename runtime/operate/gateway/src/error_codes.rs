@@ -152,6 +152,11 @@ codes! {
         "correct the state as the detail says; nothing was changed";
     BAD_SCHEMA = "T0314" 422 Never "invalid schema"
         "correct the schema as the detail says; nothing was changed";
+    UNHANDLED_EVENTS = "T0315" 409 SameRequest "keys have unhandled events"
+        "let the groups handle them, or erase them too with --discard-unhandled or `discard_unhandled`; \
+         nothing was erased";
+    ERASURE_INTERRUPTED = "T0316" 504 Unknown "erasure was interrupted"
+        "a part of the data may be left; repeat the erasure, which is harmless";
     OUT_OF_DESCRIPTORS = "T0320" 503 SameRequest "too many open files"
         "send the same request again, or to another node; `tidings status` says more";
     NOT_LIVE = "T0330" 503 SameRequest "process cannot recover"

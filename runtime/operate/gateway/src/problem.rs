@@ -5,7 +5,8 @@ use std::time::Duration;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tidings_admin::error::{
-    EditError, FindError, ForgetError, MembershipError, RemoveError, SeekError, StateError,
+    EditError, EraseError, FindError, ForgetError, MembershipError, RemoveError, SeekError,
+    StateError,
 };
 use tidings_api::FieldError;
 use tidings_api::routes::ExplainCode;
@@ -304,6 +305,19 @@ impl From<&ForgetError> for Problem {
     }
 }
 
+impl From<&EraseError> for Problem {
+    fn from(error: &EraseError) -> Self {
+        let code = match error {
+            EraseError::KeyCount { .. } | EraseError::BadKey { .. } => error_codes::WRONG_SHAPE,
+            EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
+            EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
+            EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,
+            EraseError::Find(find) => return find.into(),
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 impl From<&EditError> for Problem {
     fn from(error: &EditError) -> Self {
         match error {
@@ -379,6 +393,7 @@ owned!(
     CommandError,
     ReadError,
     EditError,
+    EraseError,
     FindError,
     ForgetError,
     LeaseError,

@@ -12,9 +12,9 @@ use tidings_api::{Endpoint, Permission};
 
 use crate::answered_by::AnsweredBy;
 use crate::api::{
-    Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, events, files,
-    groups, leases, probes, publish, reports, scheduled, schedules, schemas, services, state,
-    test_mode, topics,
+    Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, erasures, events,
+    files, groups, leases, probes, publish, reports, scheduled, schedules, schemas, services,
+    state, test_mode, topics,
 };
 use crate::error_codes;
 use crate::params::PathParams;
@@ -89,6 +89,8 @@ handlers! {
     EditDeadLetter: UpToDateNode, dead_letters::edit;
     Redrive: UpToDateNode, dead_letters::redrive;
     Discard: UpToDateNode, dead_letters::discard;
+    Erase: Leader, erasures::erase;
+    ListErasures: UpToDateNode, erasures::list;
     ListServices: AnyNode, services::list;
     ShowService: AnyNode, services::show;
     RestartService: AnyNode, services::restart;

@@ -23,11 +23,15 @@ mod config;
 
 mod consume;
 
+mod confirmation;
+
 mod credential;
 
 mod dead;
 
 mod down;
+
+mod erase;
 
 mod event;
 
@@ -212,6 +216,7 @@ pub(crate) enum Command {
     /// Single events that are published later: list, cancel
     #[command(subcommand)]
     Scheduled(scheduled::Command),
+    Erase(erase::Args),
     Backup(backup::Args),
     Restore(restore::Args),
     /// Show the health of the cluster, and what to do about its problems
@@ -275,6 +280,7 @@ impl Command {
             Self::State(command) => wait_for(state::run(context, command)),
             Self::Schedule(command) => wait_for(schedule::run(context, command)),
             Self::Scheduled(command) => wait_for(scheduled::run(context, command)),
+            Self::Erase(args) => wait_for(erase::run(context, args)),
             Self::Backup(args) => backup::run(context, args),
             Self::Restore(args) => restore::run(context, args),
             Self::Status(args) => wait_for(status::run(context, args)),

@@ -6,7 +6,7 @@ use clap::Command;
 const SECTIONS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "serve", "status"]),
     ("Publish and read events", &["publish", "tail", "consume", "event", "schedule", "scheduled"]),
-    ("Manage topics", &["topic", "schema", "asyncapi"]),
+    ("Manage topics", &["topic", "erase", "schema", "asyncapi"]),
     ("Connect other systems", &["bridge", "webhook", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),
     ("Operate a cluster", &["node", "certs", "config", "backup", "restore"]),

@@ -7,15 +7,18 @@ use std::sync::Arc;
 
 use tidings_types::erasure::ErasureScope;
 
+use crate::dispatcher::group::GroupDispatcher;
+use crate::dispatcher::step::StepContext;
 use crate::dispatcher::{Clocks, Dispatcher};
 use crate::held_keys::HeldKeys;
+use crate::session::ToMember;
 
 impl Dispatcher {
     pub(crate) const fn held_keys(&self) -> &HeldKeys {
         &self.held_keys
     }
 
-    /// See [`HeldKeys::set`]. Events in flight are not affected.
+    /// See [`HeldKeys::set`]. Events that have started are not affected.
     pub(crate) fn hold_keys(&mut self, now: Clocks, scope: &Arc<ErasureScope>, is_on_hold: bool) {
         self.step(now, |this| {
             this.held_keys.set(scope, is_on_hold);
@@ -25,8 +28,11 @@ impl Dispatcher {
                 busy.extend((0 < group.scheduler.usage().n_events).then_some(id));
             }
             for group in busy {
-                this.with_group(group, |group, _| {
+                this.with_group(group, |group, step| {
                     scope.keys.iter().for_each(|key| group.scheduler.place_hash(key.hash));
+                    if is_on_hold {
+                        group.recall_keys(scope, step);
+                    }
                 });
             }
         });
@@ -42,6 +48,16 @@ impl Dispatcher {
                 group.scheduler.forget_erased(scope);
                 group.timers.iter_mut().for_each(|timers| timers.abandon_read());
             });
+        }
+    }
+}
+
+impl GroupDispatcher {
+    /// A batch can wait at its member for long, behind a slow handler or for the request of a client.
+    fn recall_keys(&self, scope: &ErasureScope, step: &mut StepContext<'_>) {
+        let is_held = |id| scope.has_key_hash(self.scheduler.key_hash(id));
+        for (member, batch) in self.scheduler.batches().with_unreported(is_held) {
+            self.members.send(member, ToMember::Recall { group: step.group, batch }, step);
         }
     }
 }

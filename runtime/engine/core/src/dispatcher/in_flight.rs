@@ -103,6 +103,18 @@ impl InFlightBatches {
             .copied()
     }
 
+    /// The batches in which such an event has no outcome yet.
+    pub(super) fn with_unreported(
+        &self,
+        is_it: impl Fn(TrackedId) -> bool,
+    ) -> Vec<(MemberIdx, BatchId)> {
+        let has_it = |sent: &&SentBatch| {
+            sent.events.iter().skip(sent.n_reported).flatten().any(|&id| is_it(id))
+        };
+        let sent = self.batches.iter().map(|(_, batch)| &batch.sent);
+        sent.filter(has_it).map(|sent| (sent.member, sent.id)).collect()
+    }
+
     /// Batches of all members that occupy a worker, or wait for a worker.
     pub(super) fn n_running(&self) -> usize {
         self.reporting.len()

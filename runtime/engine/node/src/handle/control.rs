@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use tidings_core::{Input, Leader, StateEdit};
 use tidings_replica::{MembershipChange, Replica};
 use tidings_types::effect::CommandReply;
+use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::GroupName;
 use tokio::time::timeout;
@@ -49,6 +50,20 @@ impl Drop for DeliveryHold {
     }
 }
 
+/// The leader starts nothing with some keys until this value is dropped, or its term ends.
+#[derive(Debug)]
+#[must_use = "the keys go on when the hold is dropped"]
+pub struct KeyHold {
+    commands: CommandClient,
+    scope: Arc<ErasureScope>,
+}
+
+impl Drop for KeyHold {
+    fn drop(&mut self) {
+        self.commands.tell(Input::ReleaseKeys(Arc::clone(&self.scope)));
+    }
+}
+
 impl Control {
     /// Restarts a service in this node and, if it leads, in the instances. Returns the processes that run the
     /// service. An instance gets the request within a second.
@@ -65,6 +80,14 @@ impl Control {
     pub fn hold_delivery(&self, group: GroupId) -> DeliveryHold {
         self.commands.tell(Input::HoldDelivery { group, is_on_hold: true });
         DeliveryHold { commands: self.commands.clone(), group }
+    }
+
+    /// Stops the delivery, the timers and the scheduled events of keys, if this node leads. The hold precedes all
+    /// later commands and queries of the caller. Handlers that run already are not interrupted.
+    pub fn hold_keys(&self, scope: ErasureScope) -> KeyHold {
+        let scope = Arc::new(scope);
+        self.commands.tell(Input::HoldKeys(Arc::clone(&scope)));
+        KeyHold { commands: self.commands.clone(), scope }
     }
 
     /// Lets this node finish its events and hand over its groups and leadership. Returns at once.

@@ -22,7 +22,7 @@ use tracing::{debug, info};
 use crate::error::{CallError, CommandError};
 use crate::handle::NodeHandle;
 use crate::lifecycle::wiring::{NodeActors, NodeParts, wire};
-use crate::messages::instance_question::{InstanceReport, Program, Question};
+use crate::messages::instance_question::{InstanceReport, Program};
 use crate::messages::relay::RelayCarrier;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::monitors::heartbeat;
@@ -169,9 +169,8 @@ async fn send_reports(instance: &NodeHandle, client: &ClientIdentity) {
         });
         let report =
             InstanceReport { is_ready, ..heartbeat::report(instance, client.program.clone()) };
-        let restarts = instance.ask::<Vec<GroupName>>(&Question::Report(Box::new(report))).await;
-        for group in restarts.iter().flatten() {
-            instance.shared.registry.restart(group, instance.id());
+        if let Err(error) = heartbeat::send(instance, report).await {
+            debug!(%error, "heartbeat failed");
         }
         sleep(if is_ready { heartbeat::INTERVAL } else { heartbeat::STARTING_INTERVAL }).await;
     }

@@ -168,6 +168,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         test_source: OnceLock::new(),
         timeout_factor: node_parts.timeout_factor,
         last_error: Mutex::default(),
+        erased_at_ms: 0.into(),
         leader: Mutex::new(Leader::Unknown),
         http: OnceLock::new(),
         admin: OnceLock::new(),

@@ -188,6 +188,12 @@ impl InstanceLinks {
         std::mem::take(&mut entry.restarts)
     }
 
+    pub(crate) fn forget_error_texts(&self) {
+        for report in self.lock().values_mut().filter_map(|entry| entry.report.as_mut()) {
+            Arc::make_mut(report).forget_error_texts();
+        }
+    }
+
     /// Asks the linked instances that run a service or a group to restart it, and returns their ids.
     pub(crate) fn request_restart(&self, name: &GroupName) -> Vec<NodeId> {
         let is_named = |group: &&String| [group, service_of(group).0].contains(&name.as_str());

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::DiskShares;
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
@@ -18,7 +19,7 @@ pub(crate) const QUESTION_BYTES_MAX: usize = 256 * 1_024;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// Tells operators how the instance is. The answer has the groups whose services it has to restart.
+    /// Tells operators how the instance is. The answer is a [`ReportAnswer`].
     Report(Box<InstanceReport>),
     /// The answer is a [`ClusterView`] with these topics, and with all topics that these groups read.
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
@@ -77,6 +78,31 @@ pub struct InstanceReport {
     /// The services that have published, by topic.
     pub publishers: BTreeMap<String, BTreeSet<String>>,
     pub last_error: Option<LastError>,
+    /// Wall time of the last erasure for which it has forgotten its error texts.
+    pub erased_at_ms: u64,
+}
+
+impl InstanceReport {
+    /// Removes the texts that may quote an erased event.
+    pub(crate) fn forget_error_texts(&mut self) {
+        self.last_error = None;
+        for service in self.services.values_mut() {
+            let has_started = service.state != "starting";
+            let of_types = service.undecodable.iter_mut().map(|it| &mut it.last_error);
+            for text in of_types.chain(service.reason.as_mut().filter(|_| has_started)) {
+                *text = ERASED_TEXT.to_owned();
+            }
+        }
+    }
+}
+
+/// The requests of the leader to an instance.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReportAnswer {
+    /// The groups whose services it has to restart.
+    pub(crate) restarts: BTreeSet<GroupName>,
+    /// Wall time of an erasure for which it has to forget its error texts.
+    pub(crate) erased_at_ms: Option<u64>,
 }
 
 /// The program that runs as an instance.

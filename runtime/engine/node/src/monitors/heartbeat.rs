@@ -13,8 +13,9 @@ use tokio::join;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+use crate::error::CommandError;
 use crate::handle::NodeHandle;
-use crate::messages::instance_question::{InstanceReport, Program, Question};
+use crate::messages::instance_question::{InstanceReport, Program, Question, ReportAnswer};
 
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// Until the instance is ready, it reports more often, so that operators see it soon.
@@ -29,17 +30,27 @@ pub(crate) async fn run(instance: NodeHandle, program: Program) {
         let report = report(&instance, program.clone());
         let interval = if report.is_ready { INTERVAL } else { STARTING_INTERVAL };
         // Both questions leave together, so that they wake the leader only once.
-        let report = Question::Report(Box::new(report));
-        let (reported, refreshed) =
-            join!(instance.ask::<Vec<GroupName>>(&report), instance.refresh_view());
-        for group in reported.iter().flatten() {
-            instance.shared.registry.restart(group, instance.id());
-        }
+        let (reported, refreshed) = join!(send(&instance, report), instance.refresh_view());
         if let Err(error) = reported.and(refreshed) {
             debug!(%error, "heartbeat failed");
         }
         sleep(interval).await;
     }
+}
+
+/// Sends a report to the leader, and follows its answer.
+pub(crate) async fn send(
+    instance: &NodeHandle,
+    report: InstanceReport,
+) -> Result<(), CommandError> {
+    let answer: ReportAnswer = instance.ask(&Question::Report(Box::new(report))).await?;
+    for group in &answer.restarts {
+        instance.shared.registry.restart(group, instance.id());
+    }
+    if let Some(at_ms) = answer.erased_at_ms {
+        instance.shared.forget_error_texts(at_ms);
+    }
+    Ok(())
 }
 
 /// Returns whether there are such nodes. Operators see the warning as the last error of the instance.
@@ -61,6 +72,7 @@ pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport 
         services: reports.services(),
         publishers: shared.topics.publishers(),
         last_error: shared.last_error(),
+        erased_at_ms: shared.erased_at_ms(),
     }
 }
 

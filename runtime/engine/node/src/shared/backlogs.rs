@@ -44,6 +44,10 @@ impl Backlogs {
         groups.into_iter().filter_map(describe).collect()
     }
 
+    pub(crate) fn clear(&self) {
+        self.lock().clear();
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, (Duration, Backlog)>> {
         // After a panic, missing backlogs are described again.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use tidings_api::{BridgeInfo, time_text};
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::retention::LOSS_SHOWN_FOR;
 
 /// Seconds over which the rate is averaged.
@@ -173,6 +174,14 @@ impl BridgeStatus {
 
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.is_paused.send_replace(is_paused);
+    }
+
+    /// The receiver of an outbound bridge may have quoted an event in its refusal.
+    pub(crate) fn forget_error_text(&self) {
+        let info = &mut self.lock().info;
+        if let Some(text) = info.last_error.as_mut().filter(|_| info.direction != "in") {
+            *text = ERASED_TEXT.to_owned();
+        }
     }
 
     pub(crate) fn info(&self, wall_ms: u64) -> BridgeInfo {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
 use tidings_core::worker_batches::DeliveryResult;
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::Event;
@@ -48,6 +49,12 @@ impl DecodeFailures {
     pub(crate) fn list(&self) -> Vec<UndecodableInfo> {
         let types = self.types.read().unwrap_or_else(PoisonError::into_inner);
         types.values().filter(|failures| EVENTS_MIN <= failures.events).cloned().collect()
+    }
+
+    pub(crate) fn forget_error_texts(&self) {
+        self.change(|types| {
+            types.values_mut().for_each(|it| it.last_error = ERASED_TEXT.to_owned())
+        });
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<String, UndecodableInfo>)) {

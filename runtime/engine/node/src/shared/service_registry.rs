@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_core::supervision::{Health, Restart, Strategy};
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::layout::acks::cut_message;
@@ -217,6 +218,18 @@ impl ServiceRegistry {
     /// The decode failures that the workers of a service share.
     pub(crate) fn decode_failures(&self, group: &GroupName) -> Arc<DecodeFailures> {
         self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
+    }
+
+    /// Replaces the texts of crashes and of decode failures.
+    pub(crate) fn forget_error_texts(&self) {
+        for service in self.lock().values_mut() {
+            service.decode_failures.forget_error_texts();
+            let has_started = service.state != ServiceState::Starting;
+            let of_children = service.children.iter_mut().filter_map(|it| it.last_reason.as_mut());
+            for text in of_children.chain(service.reason.as_mut().filter(|_| has_started)) {
+                *text = ERASED_TEXT.to_owned();
+            }
+        }
     }
 
     pub(crate) fn all(&self) -> BTreeMap<GroupName, ServiceStatus> {

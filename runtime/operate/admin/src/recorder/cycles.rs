@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
 use tidings_types::event::NewEvent;
+use tidings_types::key::key_hash;
 use tidings_types::layout::headers;
 use tidings_types::layout::records::Records;
 use tidings_types::rounds::{ROUNDS, n_rounds};
@@ -62,6 +63,10 @@ impl Cycles {
             self.decompress_at = now + DECOMPRESS_INTERVAL;
         }
         records.events().flatten().for_each(|event| self.note(&event.as_new(), now));
+    }
+
+    pub(crate) fn forget(&mut self, is_erased: impl Fn(u64) -> bool) {
+        self.longest.take_if(|it| is_erased(key_hash(it.key.as_bytes(), &it.id)));
     }
 
     pub(crate) fn summary(&self, now: Duration) -> Option<Cycle> {

@@ -132,6 +132,10 @@ impl Deliveries {
         self.0.entry(group).or_default()
     }
 
+    pub(crate) fn all(&mut self) -> impl Iterator<Item = &mut GroupRecord> {
+        self.0.values_mut()
+    }
+
     /// Forgets a group that was removed.
     pub(crate) fn remove(&mut self, group: GroupId) -> Option<GroupRecord> {
         self.0.remove(&group)

@@ -23,6 +23,8 @@ pub(crate) struct EmittedDuplicate {
     pub(crate) id: String,
     /// The id of the event that was handled.
     pub(crate) cause: String,
+    #[serde(skip)]
+    key_hash: u64,
 }
 
 impl EmittedDuplicates {
@@ -32,7 +34,14 @@ impl EmittedDuplicates {
         }
         // An instance can send any header.
         let cause = event.header(CAUSE).filter(|id| is_word(id)).unwrap_or_default().to_owned();
-        self.0.push_back((now, EmittedDuplicate { topic, id: event.id().to_owned(), cause }));
+        self.0.push_back((
+            now,
+            EmittedDuplicate { topic, id: event.id().to_owned(), cause, key_hash: event.key_hash },
+        ));
+    }
+
+    pub(crate) fn forget(&mut self, is_erased: impl Fn(u64) -> bool) {
+        self.0.retain(|(_, it)| !is_erased(it.key_hash));
     }
 
     pub(crate) fn caused_by(&self, id: &str) -> Vec<EmittedDuplicate> {

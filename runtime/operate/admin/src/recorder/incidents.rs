@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use jiff::Timestamp;
 use tidings_api::{IncidentInfo, time_text};
 use tidings_node::telemetry::observer::IncidentKind;
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::layout::acks::cut_message;
 
 use crate::lock::lock;
@@ -46,6 +47,16 @@ impl Incidents {
         // A panic can quote a whole payload.
         let (group, message) = (group.map(str::to_owned), cut_message(message).to_owned());
         ring.push_back(Incident { at_ms, kind, group, message });
+    }
+
+    /// Replaces the texts of panics, which may quote an erased event.
+    pub(crate) fn forget_error_texts(&self) {
+        for Incident { kind, group, message, .. } in lock(&self.ring).iter_mut() {
+            if matches!(kind, IncidentKind::Crash | IncidentKind::ServiceStopped) {
+                *message =
+                    format!("{} crashed {ERASED_TEXT}", group.as_deref().unwrap_or("a service"));
+            }
+        }
     }
 
     /// The incidents of this node, the newest one first.

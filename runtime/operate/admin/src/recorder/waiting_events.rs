@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tidings_core::worker_batches::{DeliveryResult, Outcome};
+use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::offset::Offset;
@@ -55,6 +56,13 @@ impl WaitingEvents {
     pub(crate) fn record(&mut self, outcomes: &[Outcome], now: Duration) {
         self.unreadable.record(&UNREADABLE, outcomes, now);
         self.unavailable.record(&UNAVAILABLE, outcomes, now);
+    }
+
+    /// The next attempt of an event brings its text back.
+    pub(crate) fn forget_error_texts(&mut self) {
+        for (_, error) in self.unreadable.0.values_mut().chain(self.unavailable.0.values_mut()) {
+            *error = ERASED_TEXT.to_owned();
+        }
     }
 }
 

@@ -1,12 +1,12 @@
 //! `tidings group forget`: lets the events of a type that is gone for good pass unhandled.
 
-use std::io::{self, IsTerminal};
-
 use tidings::api::routes::ForgetType;
 use tidings::api::{ForgetInfo, ForgetRequest};
 use tidings_client::NodeClient;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
+
+use crate::command::confirmation::{can_ask, confirm};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -30,17 +30,9 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     let body =
         |dry_run| ForgetRequest { topic: args.topic.clone(), kind: args.kind.clone(), dry_run };
     let forget = |dry_run| client.call(ForgetType::request(&args.group, &body(dry_run)));
-    if !args.dry_run && !args.yes && output.is_for_people() && io::stdin().is_terminal() {
+    if !args.dry_run && !args.yes && can_ask(output) {
         output.hint(&describe(&forget(true).await?));
-        output.hint("Forget the type? [y/N]");
-        // Input that cannot be read is no confirmation.
-        let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-        if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
-            return Err(CliError::Usage {
-                what: "not confirmed; nothing was changed".to_owned(),
-                help: "answer y, or add --yes",
-            });
-        }
+        confirm(output, "Forget the type?")?;
     }
     let forgotten = forget(args.dry_run).await?;
     output.one(&forgotten, describe)?;

@@ -13,7 +13,9 @@ use tidings_types::id::{GroupId, NodeId};
 use tidings_types::name::{GroupName, TopicName};
 
 use crate::handle::keyed_state::{KeyLookup, ReadStateError};
-use crate::messages::instance_question::{ClusterView, Question, VisibleTopic};
+use crate::messages::instance_question::{
+    ClusterView, InstanceReport, Question, ReportAnswer, VisibleTopic,
+};
 use crate::messages::waiters::{Goal, Wait, WaitEnd};
 use crate::shared::Shared;
 
@@ -48,7 +50,7 @@ pub(crate) fn answer(
                 Err(error) => json!(Err::<(), _>(error)),
             }
         }
-        Question::Report(report) => json!(shared.instances.set_report(instance, *report)),
+        Question::Report(report) => json!(take_report(shared, instance, *report)),
         Question::View { topics, groups } => json!(view(replica, permissions, topics, &groups)),
         Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
         Question::Wait(mut wait) => {
@@ -74,6 +76,15 @@ pub(crate) fn answer(
             json!(served_elsewhere(shared, state, instance, &groups))
         }
     }))
+}
+
+fn take_report(shared: &Shared, instance: NodeId, mut report: InstanceReport) -> ReportAnswer {
+    let texts_since_ms = report.started_ms.max(report.erased_at_ms);
+    let erased_at_ms = Some(shared.erased_at_ms()).filter(|&at_ms| texts_since_ms < at_ms);
+    if erased_at_ms.is_some() {
+        report.forget_error_texts();
+    }
+    ReportAnswer { restarts: shared.instances.set_report(instance, report), erased_at_ms }
 }
 
 fn view(

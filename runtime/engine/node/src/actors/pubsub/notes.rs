@@ -30,7 +30,9 @@ impl Shared {
             }
             Note::Applied(effects) => self.handle_effects(effects),
             Note::TopicNamed(topic, name) => self.topics.insert_read_only(name.clone(), *topic),
-            Note::Delivery(_) | Note::SnapshotInstalled => {}
+            // The entries that a snapshot replaces may have erasures.
+            Note::SnapshotInstalled => self.forget_error_texts(self.clock.wall_ms()),
+            Note::Delivery(_) => {}
             &Note::RemovedFromGroup(group) => {
                 self.groups.count_removal(group);
                 warn!(group = self.groups.name_of(group), "removed from the group; rejoining");
@@ -138,6 +140,7 @@ impl Shared {
                 Effect::ShareExceeded(credential, exceeded) if self.leader() == Leader::This => {
                     self.shares.note_refusal(credential.clone(), *exceeded);
                 }
+                Effect::Erased(_) => self.forget_error_texts(self.clock.wall_ms()),
                 &Effect::Paused { group, is_paused } => self.paused_by_operator(group, is_paused),
                 Effect::Settled { group, dead: true, range, .. } => {
                     let label = GroupLabel { group: self.groups.name_of(*group) };

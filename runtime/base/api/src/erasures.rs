@@ -1,0 +1,106 @@
+//! Erasures of keys. No response repeats a key, because the key can itself be personal data.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fields::null_as_default;
+
+/// The keys to erase, and where. Without topics and groups, they are erased everywhere.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct EraseRequest {
+    /// 1 to 1,000 keys.
+    pub keys: Vec<String>,
+    /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
+    /// `orders.*`. The default is the topics that the groups read.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub topics: Vec<String>,
+    /// The groups whose state and timers are erased, also as patterns. The default is the groups that read the topics.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub groups: Vec<String>,
+    /// Also erases events that a group has not handled yet. Otherwise such events refuse the erasure.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub discard_unhandled: bool,
+    /// The nodes wipe their files at once, instead of within `retention.wipe_within`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub wipe_now: bool,
+    /// Only counts, and changes nothing.
+    #[serde(default, deserialize_with = "null_as_default")]
+    pub dry_run: bool,
+    /// Whether to count the events, for which all topics are read to their end. By default, only a dry run counts them.
+    pub count_events: Option<bool>,
+    /// From the last response, to wait for the same work. With an unknown cursor, the work starts again.
+    pub cursor: Option<String>,
+}
+
+/// The result of an erasure, or its progress.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct EraseInfo {
+    /// Present while the work goes on. Then only `searched` has a meaning.
+    pub cursor: Option<String>,
+    /// The events and rows that were read so far.
+    pub searched: u64,
+    /// Identifies the erasure in the list of pending erasures. A dry run has none.
+    pub id: Option<u64>,
+    pub dry_run: bool,
+    /// The number of different keys.
+    pub keys: u64,
+    /// The selected topics.
+    pub topics: Vec<String>,
+    /// The selected groups that keep state.
+    pub groups: Vec<String>,
+    /// The selected topics that a broker stores. Their events and dead letters at the broker are not erased.
+    pub at_broker: Vec<String>,
+    /// Whether `found` includes the kind `events`. They are erased in any case.
+    pub events_counted: bool,
+    pub found: Vec<ErasedCount>,
+    /// When the bytes will have left the files of all running nodes, as RFC 3339.
+    pub wipe_by: Option<String>,
+}
+
+/// The data of one kind in one place.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ErasedCount {
+    /// `events`, `unhandled_events`, `scheduled_events`, `schedules`, `dead_letters`, `requests`, `states` or `timers`.
+    pub kind: String,
+    pub topic: Option<String>,
+    pub group: Option<String>,
+    pub count: u64,
+}
+
+/// Selects pending erasures.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ErasureQuery {
+    /// Only this erasure. It is wiped on all nodes once the list is empty.
+    pub id: Option<u64>,
+}
+
+/// The oldest pending erasures.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ErasureList {
+    pub erasures: Vec<PendingErasureInfo>,
+    /// The number of further pending erasures.
+    pub more: u64,
+    /// The nodes that the answering node cannot reach. They wipe their files when they return.
+    pub nodes_down: Vec<String>,
+}
+
+/// An erasure whose bytes some node may still have.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct PendingErasureInfo {
+    pub id: u64,
+    /// The number of its keys.
+    pub keys: u64,
+    /// RFC 3339.
+    pub erased_at: String,
+    /// RFC 3339. After this time, the wipe is a problem in the status.
+    pub wipe_by: String,
+    /// The nodes that have not wiped it.
+    pub waiting_for: Vec<String>,
+}

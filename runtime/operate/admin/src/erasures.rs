@@ -1,0 +1,18 @@
+//! Erasures: removes all data of some keys, and tells how far the nodes have wiped it from their files.
+
+// In reading order; each module uses only the modules above it.
+mod selection;
+
+mod tally;
+
+mod eraser;
+
+mod search;
+
+mod rows;
+
+mod steps;
+
+pub(crate) mod jobs;
+
+mod pending;

@@ -1,0 +1,103 @@
+//! The context of one running erasure, and the way in which it runs its commands.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tidings_api::EraseRequest;
+use tidings_node::error::CommandError;
+use tidings_state_machine::StateMachine;
+use tidings_types::effect::CommandReply;
+use tidings_types::erasure::ErasureScope;
+use tidings_types::layout::command::Command;
+use tidings_types::offset::Term;
+use tokio::time::sleep;
+
+use crate::admin::Admin;
+use crate::erasures::selection::scope_of;
+use crate::erasures::tally::{Found, Tally};
+use crate::error::{EraseError, FindError};
+use crate::lock::lock;
+
+/// How long one command is repeated while the leader is busy, or while other commands conflict with it.
+pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One erasure or dry run on the leader.
+pub(super) struct Eraser {
+    pub(super) admin: Arc<Admin>,
+    /// Its keys are different.
+    pub(super) request: EraseRequest,
+    pub(super) scope: ErasureScope,
+    pub(super) tally: Mutex<Tally>,
+    term: Term,
+    n_searched: AtomicU64,
+}
+
+impl Eraser {
+    /// # Errors
+    /// If the request is invalid, or this node does not lead.
+    pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
+        let (term, state) = leader_state(&admin).await?;
+        let scope = scope_of(&request, &state, admin.node.topic_store())?;
+        Ok(Self {
+            admin,
+            request,
+            scope,
+            tally: Mutex::default(),
+            term,
+            n_searched: AtomicU64::new(0),
+        })
+    }
+
+    /// The current state.
+    ///
+    /// # Errors
+    /// If the term has ended, and with it the hold on the keys.
+    pub(super) async fn state(&self) -> Result<Box<StateMachine>, FindError> {
+        let (term, state) = leader_state(&self.admin).await?;
+        if term == self.term { Ok(state) } else { Err(CommandError::NotProposed.into()) }
+    }
+
+    pub(super) fn count(&self, found: Found, count: usize) {
+        lock(&self.tally).add(found, count);
+    }
+
+    pub(super) fn count_searched(&self, n_items: usize) {
+        self.n_searched.fetch_add(n_items as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn n_searched(&self) -> u64 {
+        self.n_searched.load(Ordering::Relaxed)
+    }
+
+    pub(super) async fn run(&self, command: Command) -> Result<CommandReply, FindError> {
+        self.insist(|| self.admin.node.run(command.clone())).await
+    }
+
+    /// Repeats a change for which the leader has no room at the moment.
+    pub(super) async fn insist<T, F: Future<Output = Result<T, CommandError>>>(
+        &self,
+        change: impl Fn() -> F,
+    ) -> Result<T, FindError> {
+        let node = &self.admin.node;
+        let deadline = node.now() + PATIENCE;
+        loop {
+            match change().await {
+                Err(CommandError::NotProposed) if node.is_leader() && node.now() < deadline => {}
+                result => return Ok(result?),
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// A clone of the state is cheap, and is searched without the PubSub actor.
+async fn leader_state(admin: &Admin) -> Result<(Term, Box<StateMachine>), FindError> {
+    let (status, state) =
+        admin.reports.replica(|it| (it.status(), Box::new(it.state().clone()))).await?;
+    if status.leader != Some(admin.node.id()) || !admin.node.is_leader() {
+        return Err(CommandError::NotProposed.into());
+    }
+    Ok((status.term, state))
+}

@@ -1,0 +1,107 @@
+//! Runs erasures as tasks of the leader, so that a long search outlasts the deadline of a request.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_api::{EraseInfo, EraseRequest};
+use tidings_node::error::CallError;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::admin::Admin;
+use crate::erasures::eraser::Eraser;
+use crate::error::{EraseError, FindError};
+use crate::lock::lock;
+
+/// Each job holds a request of at most a megabyte, and a clone of the state.
+const JOBS_MAX: usize = 32;
+/// After this time, a request gets the progress of its job instead of the result.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// A dry run ends, and a result is dropped, if nobody has asked for it in this time.
+const ABANDONED_AFTER: Duration = Duration::from_secs(30);
+
+/// The jobs whose results nobody has fetched, by their cursors.
+#[derive(Default)]
+pub(crate) struct Jobs {
+    open: BTreeMap<String, Job>,
+    n_started: u64,
+}
+
+#[derive(Clone)]
+struct Job {
+    eraser: Arc<Eraser>,
+    result: watch::Receiver<Option<Result<EraseInfo, EraseError>>>,
+    /// Monotonic time of the last request.
+    asked_at: Duration,
+}
+
+impl Admin {
+    /// Erases keys, or counts their data. Only the leader can do this. If the result has a cursor, the work goes on:
+    /// repeat the request with that cursor.
+    ///
+    /// # Errors
+    /// See [`EraseError`]. After any error, the request can be repeated.
+    pub async fn erase(
+        self: &Arc<Self>,
+        mut request: EraseRequest,
+    ) -> Result<EraseInfo, EraseError> {
+        request.keys.sort_unstable();
+        request.keys.dedup();
+        let known = request.cursor.take().and_then(|cursor| self.resume_job(cursor, &request));
+        let (cursor, Job { eraser, mut result, .. }) = match known {
+            Some(known) => known,
+            None => self.start_job(Eraser::new(Arc::clone(self), request).await?)?,
+        };
+        let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
+            let (searched, dry_run) = (eraser.n_searched(), eraser.request.dry_run);
+            return Ok(EraseInfo {
+                cursor: Some(cursor),
+                searched,
+                dry_run,
+                ..EraseInfo::default()
+            });
+        };
+        lock(&self.erasure_jobs).open.remove(&cursor);
+        ended.ok().and_then(|it| it.clone()).ok_or(FindError::Call(CallError::Stopped))?
+    }
+
+    fn resume_job(&self, cursor: String, request: &EraseRequest) -> Option<(String, Job)> {
+        let mut jobs = lock(&self.erasure_jobs);
+        let job = jobs.open.get_mut(&cursor).filter(|job| job.eraser.request == *request)?;
+        job.asked_at = self.node.now();
+        Some((cursor, job.clone()))
+    }
+
+    fn start_job(self: &Arc<Self>, eraser: Eraser) -> Result<(String, Job), EraseError> {
+        let mut jobs = lock(&self.erasure_jobs);
+        if JOBS_MAX <= jobs.open.len() {
+            return Err(EraseError::Busy { n_running: JOBS_MAX });
+        }
+        jobs.n_started += 1;
+        let cursor = format!("{}-{}-{}", self.node.id(), self.node.wall_ms(), jobs.n_started);
+        let (eraser, (sender, result)) = (Arc::new(eraser), watch::channel(None));
+        let job = Job { eraser: Arc::clone(&eraser), result, asked_at: self.node.now() };
+        jobs.open.insert(cursor.clone(), job.clone());
+        let (admin, own) = (Arc::clone(self), cursor.clone());
+        self.node.core().spawn(async move {
+            // An erasure that has begun is finished also without its caller.
+            tokio::select! {
+                result = Box::pin(eraser.run_steps()) => drop(sender.send_replace(Some(result))),
+                () = admin.await_abandonment(&own), if eraser.request.dry_run => {}
+            }
+            tokio::select! {
+                () = sender.closed() => {}
+                () = admin.await_abandonment(&own) => drop(lock(&admin.erasure_jobs).open.remove(&own)),
+            }
+        });
+        Ok((cursor, job))
+    }
+
+    async fn await_abandonment(&self, cursor: &str) {
+        let asked_at = || lock(&self.erasure_jobs).open.get(cursor).map(|job| job.asked_at);
+        while asked_at().is_some_and(|at| self.node.now() < at + ABANDONED_AFTER) {
+            sleep(ANSWER_WITHIN).await;
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Counts the rows of an erasure in the store, and removes them unless it is a dry run.
+//!
+//! Only state has an index by key. Scheduled events and dead letters are searched page by page.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tidings_core::StateEdit;
+use tidings_node::error::{CallError, CommandError, ReadError};
+use tidings_state_machine::StateMachine;
+use tidings_store::{Page, Read, Store};
+use tidings_types::effect::Refused;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::command::Command;
+use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
+use tidings_types::layout::records::only_event;
+use tidings_types::layout::row::Row;
+use tidings_types::layout::scheduled::ScheduledRef;
+use tidings_types::offset::Offset;
+use tidings_types::store::{KeyRange, Table, successor};
+use tokio::task::JoinSet;
+
+use crate::admin::unreadable;
+use crate::erasures::eraser::{Eraser, PATIENCE};
+use crate::erasures::selection::stateful_groups;
+use crate::erasures::tally::Found;
+use crate::error::FindError;
+
+/// The rows of one page are removed side by side, so that they share their commits.
+const PAGE_ROWS: usize = 256;
+const PAGE_BYTES: usize = 1 << 20;
+/// States that are read at once. Each can be large.
+const PAGE_STATES: usize = 32;
+
+type Removals = JoinSet<Result<(), FindError>>;
+
+impl Eraser {
+    /// Takes the rows that the keys had at the moment of the state `cut`.
+    pub(super) async fn take_rows(self: &Arc<Self>, cut: &StateMachine) -> Result<(), FindError> {
+        for group in stateful_groups(&self.scope, cut) {
+            for keys in self.request.keys.chunks(PAGE_STATES) {
+                self.take_states(group.id, keys).await?;
+            }
+        }
+        for &topic in cut.scheduled().keys() {
+            if self.scope.has_topic(topic) {
+                self.take_scheduled(topic, cut).await?;
+            }
+        }
+        let groups: Vec<_> = cut.groups().filter(|it| 0 < it.n_dead).map(|it| it.id).collect();
+        for group in groups {
+            self.take_dead_letters(group, cut).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_states(
+        self: &Arc<Self>,
+        group: GroupId,
+        keys: &[String],
+    ) -> Result<(), FindError> {
+        let keys: Vec<_> = keys.iter().cloned().map(Bytes::from).collect();
+        let rows = self.get(Table::State(group), keys.clone()).await?.value;
+        let mut removals = Removals::new();
+        for (key, row) in keys.into_iter().zip(rows) {
+            let Some(row) = row.map(Row::parse).transpose().map_err(unreadable)? else { continue };
+            self.count(Found::States(group), usize::from(!row.state.is_empty()));
+            self.count(Found::Timers(group), row.timers.len());
+            let (this, edit) = (Arc::clone(self), StateEdit { key, state: None });
+            self.start(&mut removals, async move {
+                this.insist(|| this.admin.control.edit_state(group, edit.clone())).await.map(drop)
+            });
+        }
+        finish(removals).await
+    }
+
+    async fn take_scheduled(
+        self: &Arc<Self>,
+        topic: TopicId,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
+        let mut next = Some(Bytes::new());
+        while let Some(rows) = self.next_page(Table::Scheduled(topic), &mut next).await? {
+            let mut removals = Removals::new();
+            for row in rows {
+                let (ScheduledRef { id, key, .. }, event) =
+                    ScheduledRef::parse_row(topic, row).map_err(unreadable)?;
+                if key.sequence <= cut.last_scheduled_sequence()
+                    && self.scope.contains(topic, &event)
+                {
+                    self.count(Found::Scheduled(topic), 1);
+                    let (this, cancel) =
+                        (Arc::clone(self), Command::CancelScheduled { topic, id, key: Some(key) });
+                    self.start(&mut removals, async move { this.run(cancel).await.map(drop) });
+                }
+            }
+            finish(removals).await?;
+        }
+        Ok(())
+    }
+
+    async fn take_dead_letters(&self, group: GroupId, cut: &StateMachine) -> Result<(), FindError> {
+        let mut next = Some(Bytes::new());
+        while let Some(rows) = self.next_page(Table::DeadLetters(group), &mut next).await? {
+            let mut found = Vec::new();
+            for (key, row) in rows {
+                let DeadLetterRow { topic, offset, records, .. } =
+                    DeadLetterRow::parse(&row).map_err(unreadable)?;
+                if !self.scope.has_topic(topic) {
+                    let end_of_topic = DeadLetterKey::range_from(topic, Offset::ZERO).end;
+                    next = next.zip(end_of_topic).map(|(next, end)| next.max(end));
+                } else if only_event(records)
+                    .is_some_and(|event| self.scope.contains(topic, &event))
+                    && cut.topic(topic).is_some_and(|it| offset < it.end)
+                {
+                    self.count(Found::DeadLetters(topic, group), 1);
+                    found.push(key);
+                }
+            }
+            if !found.is_empty() && !self.request.dry_run {
+                self.discard(group, found).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// After a conflict it reads only its own rows again, so it is quicker than a redrive that runs beside it. If
+    /// that redrive has taken a row, the event waits for the hold, and the last command of the erasure drops it.
+    async fn discard(&self, group: GroupId, keys: Vec<Bytes>) -> Result<(), FindError> {
+        let deadline = self.admin.node.now() + PATIENCE;
+        loop {
+            let Read { applied: read_at, value } =
+                self.get(Table::DeadLetters(group), keys.clone()).await?;
+            let mut dead_letters = Vec::new();
+            for row in value.iter().flatten() {
+                let row = DeadLetterRow::parse(row).map_err(unreadable)?;
+                dead_letters.push((row.key(), row.n_bytes()));
+            }
+            match self.run(Command::DiscardDeadLetters { group, read_at, dead_letters }).await {
+                Err(FindError::Command(CommandError::Refused(Refused::DeadLettersChanged)))
+                    if self.admin.node.now() < deadline => {}
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    async fn get(
+        &self,
+        table: Table,
+        keys: Vec<Bytes>,
+    ) -> Result<Read<Vec<Option<Bytes>>>, ReadError> {
+        self.admin.reader.read_store(move |store| store.get(table, &keys).map_err(unreadable)).await
+    }
+
+    /// Reads the rows from the key `next` on, and moves it past them. `None` at the end of the table.
+    async fn next_page(
+        &self,
+        table: Table,
+        next: &mut Option<Bytes>,
+    ) -> Result<Option<Vec<(Bytes, Bytes)>>, ReadError> {
+        let Some(start) = next.take() else { return Ok(None) };
+        let keys = KeyRange { start, end: None };
+        let scan = move |store: &Store| {
+            store.scan(table, &keys, PAGE_ROWS, PAGE_BYTES).map_err(unreadable)
+        };
+        let Page { rows, has_more } = self.admin.reader.read_store(scan).await?.value;
+        *next = rows.last().filter(|_| has_more).map(|(key, _)| successor(key));
+        self.count_searched(rows.len());
+        Ok(Some(rows))
+    }
+
+    fn start(
+        &self,
+        removals: &mut Removals,
+        removal: impl Future<Output = Result<(), FindError>> + Send + 'static,
+    ) {
+        if !self.request.dry_run {
+            removals.spawn_on(removal, self.admin.node.core());
+        }
+    }
+}
+
+async fn finish(mut removals: Removals) -> Result<(), FindError> {
+    while let Some(result) = removals.join_next().await {
+        result.map_err(|_| CallError::Stopped)??;
+    }
+    Ok(())
+}

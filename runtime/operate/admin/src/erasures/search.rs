@@ -1,0 +1,189 @@
+//! Searches topics for the events of an erasure: all events to count them, or only the unhandled events.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use tidings_node::error::ReadError;
+use tidings_node::handle::reader::StoredEvent;
+use tidings_state_machine::StateMachine;
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::limits::TRACKED_POOL_EVENTS;
+use tidings_types::offset::Offset;
+use tokio::task::yield_now;
+
+use crate::erasures::eraser::Eraser;
+use crate::erasures::tally::Found;
+
+/// The leader tracks fewer unsettled events of a group, so no handler has seen an event beyond them.
+const DELIVERY_REACH: u64 = TRACKED_POOL_EVENTS as u64;
+/// After this many events, other tasks get their turn.
+const SLICE_EVENTS: usize = 8_192;
+/// Reading on through so few unwanted events costs less than a new read.
+const READ_THROUGH_EVENTS: u64 = 512;
+
+/// Ascending ranges that neither overlap nor are empty.
+type Ranges = Vec<Range<Offset>>;
+
+/// Events with the groups that have not settled them.
+pub(super) type Unhandled = Vec<(GroupId, TopicId, Offset)>;
+
+/// Remembers its reads, so that a repeated search reads only the events that are new or unsettled again.
+#[derive(Debug, Default)]
+pub(super) struct BacklogSearch(BTreeMap<TopicId, Searched>);
+
+#[derive(Debug, Default)]
+struct Searched {
+    ranges: Ranges,
+    found: BTreeSet<Offset>,
+}
+
+impl BacklogSearch {
+    /// The unsettled and the redriven events of the keys.
+    ///
+    /// It reads beyond the [`DELIVERY_REACH`] only to prove that there is no such event. An erasure that discards
+    /// them needs no proof: groups skip the further events when they find gaps in their place.
+    pub(super) async fn find(
+        &mut self,
+        eraser: &Eraser,
+        state: &StateMachine,
+    ) -> Result<Unhandled, ReadError> {
+        let mut backlogs: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
+        for group in state.groups() {
+            for read in group
+                .subscriptions
+                .iter()
+                .filter(|it| 0 < it.lag && eraser.scope.has_topic(it.topic))
+            {
+                backlogs.entry(read.topic).or_default().push((group.id, read.lag));
+            }
+        }
+        let lag_max = backlogs.values().flatten().map(|&(_, lag)| lag).max().unwrap_or_default();
+        let (mut unhandled, mut reach) = (state.redriven_in(&eraser.scope), 0);
+        loop {
+            reach += DELIVERY_REACH;
+            for (&topic, groups) in &backlogs {
+                let Searched { ranges, found } = self.0.entry(topic).or_default();
+                for &(group, _) in groups {
+                    let unsettled = first_unsettled(state, (group, topic), reach);
+                    let unread = difference(&unsettled, ranges);
+                    eraser.scan(topic, &unread, |offset| _ = found.insert(offset)).await?;
+                    ranges.extend(unread);
+                    ranges.sort_by_key(|range| range.start);
+                    let offsets = unsettled.into_iter().flat_map(|range| found.range(range));
+                    unhandled.extend(offsets.map(|&offset| (group, topic, offset)));
+                }
+            }
+            if eraser.request.discard_unhandled || !unhandled.is_empty() || lag_max <= reach {
+                return Ok(unhandled);
+            }
+        }
+    }
+}
+
+impl Eraser {
+    /// Reads all retained events of the topics.
+    pub(super) async fn count_events(&self, state: &StateMachine) -> Result<(), ReadError> {
+        let retained = state
+            .retained()
+            .filter(|(topic, events)| self.scope.has_topic(*topic) && !events.is_empty());
+        for (topic, events) in retained.collect::<Vec<_>>() {
+            self.scan(topic, &[events], |_| self.count(Found::Events(topic), 1)).await?;
+        }
+        Ok(())
+    }
+
+    /// Calls `found` for each event of the keys in these ranges.
+    async fn scan(
+        &self,
+        topic: TopicId,
+        mut ranges: &[Range<Offset>],
+        mut found: impl FnMut(Offset),
+    ) -> Result<(), ReadError> {
+        let mut next = Offset::ZERO;
+        while let Some(from) = first_from(&mut ranges, next) {
+            let mut n_read = 0;
+            let look = |StoredEvent { offset, event, .. }| {
+                if first_from(&mut ranges, offset) == Some(offset)
+                    && self.scope.contains(topic, &event)
+                {
+                    found(offset);
+                }
+                n_read += 1;
+                let wanted = first_from(&mut ranges, offset.next());
+                let is_near = wanted.is_some_and(|it| it.since(offset) < READ_THROUGH_EVENTS);
+                (!is_near || n_read == SLICE_EVENTS).then(|| offset.next())
+            };
+            next = match self.admin.reader.scan(topic, from, look).await {
+                Ok(Some(next)) => next,
+                Ok(None) => break,
+                // Retention has deleted the events meanwhile.
+                Err(ReadError::BelowStart { start, .. }) => Offset::new(start),
+                Err(error) => return Err(error),
+            };
+            self.count_searched(n_read);
+            yield_now().await;
+        }
+        Ok(())
+    }
+}
+
+/// The first `n_max` events of a topic that a group has not settled.
+fn first_unsettled(
+    state: &StateMachine,
+    (group, topic): (GroupId, TopicId),
+    mut n_max: u64,
+) -> Ranges {
+    let ranges = state.unsettled(group, topic).into_iter().flatten().map_while(|range| {
+        let n_events = n_max.min(range.len.into());
+        n_max -= n_events;
+        (0 < n_events).then(|| range.start..range.start.plus(n_events))
+    });
+    ranges.collect()
+}
+
+/// The first offset in the ranges from `from` on. Drops the ranges before it.
+fn first_from(ranges: &mut &[Range<Offset>], from: Offset) -> Option<Offset> {
+    while ranges.first()?.end <= from {
+        ranges.split_off_first();
+    }
+    Some(ranges.first()?.start.max(from))
+}
+
+/// The offsets that are `wanted` and not `known`.
+fn difference(mut wanted: &[Range<Offset>], mut known: &[Range<Offset>]) -> Ranges {
+    let (mut rest, mut next) = (Ranges::new(), Offset::ZERO);
+    while let Some(start) = first_from(&mut wanted, next)
+        && let Some(range) = wanted.first()
+    {
+        let next_known = first_from(&mut known, start).unwrap_or(range.end);
+        if let Some(skipped) = known.first().filter(|_| next_known == start) {
+            next = skipped.end;
+        } else {
+            next = range.end.min(next_known);
+            rest.push(start..next);
+        }
+    }
+    rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An offset that is left out would let an unhandled event be erased. The test tries all sets of six offsets.
+    #[test]
+    fn difference_has_exactly_the_unknown_offsets() {
+        let ranges = |bits: u8| -> Ranges {
+            let offsets: Vec<_> =
+                (0..6).filter(|at| (bits >> at) & 1 == 1).map(Offset::new).collect();
+            offsets
+                .chunk_by(|a, b| a.next() == *b)
+                .map(|run| run[0]..run[0].plus(run.len() as u64))
+                .collect()
+        };
+        for (wanted, known) in (0..64).flat_map(|wanted| (0..64).map(move |known| (wanted, known)))
+        {
+            assert_eq!(difference(&ranges(wanted), &ranges(known)), ranges(wanted & !known));
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Turns the keys, names and patterns of a request into the scope of an erasure.
+//!
+//! The scope has only topics. A stateful group is selected if the scope has its timer topic.
+
+use std::collections::BTreeSet;
+
+use tidings_api::EraseRequest;
+use tidings_node::shared::topic_store::TopicStore;
+use tidings_state_machine::{GroupView, StateMachine};
+use tidings_types::credential::TopicPattern;
+use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
+use tidings_types::id::TopicId;
+use tidings_types::limits::KEY_BYTES_MAX;
+use tidings_types::name::service_of;
+
+use crate::error::{EraseError, FindError};
+
+/// # Errors
+/// If the keys are invalid, or a name or a pattern matches nothing.
+pub(super) fn scope_of(
+    request: &EraseRequest,
+    state: &StateMachine,
+    broker: Option<&dyn TopicStore>,
+) -> Result<ErasureScope, EraseError> {
+    if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
+        return Err(EraseError::KeyCount { n_keys: request.keys.len() });
+    }
+    if let Some(key) = request.keys.iter().find(|it| !(1..=KEY_BYTES_MAX).contains(&it.len())) {
+        return Err(EraseError::BadKey { n_bytes: key.len() });
+    }
+    let keys = request.keys.iter().map(|key| KeyDigest::of(key.as_bytes())).collect();
+    if request.topics.is_empty() && request.groups.is_empty() {
+        return Ok(ErasureScope { keys, topics: None });
+    }
+    let mut topics = topics_of(request, state)?;
+    // A dead letter reaches the broker as an event in another topic.
+    let dead_letter_topic =
+        |&copy: &TopicId| state.topic_id(&broker?.dead_letter_topic(state.topic_name(copy)?)?);
+    topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
+    Ok(ErasureScope { keys, topics: Some(topics) })
+}
+
+/// The groups whose state is erased.
+pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec<GroupView> {
+    let is_selected =
+        |group: &GroupView| timer_topic(group, state).is_some_and(|it| scope.has_topic(it));
+    state.groups().filter(is_selected).collect()
+}
+
+fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<TopicId>, FindError> {
+    let topics = select(("topic", &request.topics), state.topics(), |pattern, topic| {
+        matches(pattern, topic.name.shown())
+    })?;
+    let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
+    let mut groups = select(("group", &request.groups), state.groups(), |pattern, group| {
+        matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
+    })?;
+    if request.topics.is_empty() {
+        topics.extend(groups.iter().flat_map(|group| &group.subscriptions).map(|it| it.topic));
+    } else if request.groups.is_empty() {
+        let reads =
+            |group: &GroupView| group.subscriptions.iter().any(|it| topics.contains(&it.topic));
+        groups.extend(state.groups().filter(reads));
+    }
+    topics.extend(groups.iter().filter_map(|group| timer_topic(group, state)));
+    Ok(topics)
+}
+
+/// The items that any pattern matches. A misspelled name must not look like a finished erasure.
+fn select<T>(
+    (kind, patterns): (&str, &[String]),
+    items: impl Iterator<Item = T>,
+    is_match: impl Fn(&str, &T) -> bool,
+) -> Result<Vec<T>, FindError> {
+    let selected: Vec<_> =
+        items.filter(|item| patterns.iter().any(|it| is_match(it, item))).collect();
+    match patterns.iter().find(|pattern| !selected.iter().any(|item| is_match(pattern, item))) {
+        Some(pattern) => Err(FindError::NotFound { what: format!("{kind} {pattern:.200}") }),
+        None => Ok(selected),
+    }
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    pattern == name || TopicPattern::text_includes(pattern, name)
+}
+
+fn timer_topic(group: &GroupView, state: &StateMachine) -> Option<TopicId> {
+    group.state.and_then(|_| state.topic_id(&group.name.timer_topic().ok()?))
+}

@@ -1,0 +1,231 @@
+//! The steps of an erasure, in the order that leaves no data of its keys behind.
+//!
+//! ```text
+//!   hold the keys ─▶ settle or refuse unhandled events ─▶ the cut ─▶ remove rows ─▶ Erase ─▶ release the keys
+//! ```
+//!
+//! The *cut* is an entry at which no handler can still commit anything for the keys. Everything up to it is
+//! erased. Events after it wait for the end of the hold, and so start from an empty state. Nothing here is durable:
+//! if the term ends, the caller repeats all steps.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tidings_api::EraseInfo;
+use tidings_node::error::CommandError;
+use tidings_node::handle::control::KeyHold;
+use tidings_state_machine::StateMachine;
+use tidings_types::cron::ScheduleChange;
+use tidings_types::effect::CommandReply;
+use tidings_types::layout::command::Command;
+use tidings_types::offset::LogIndex;
+use tidings_types::seam::millis;
+use tokio::time::sleep;
+use tracing::info;
+
+use crate::admin::{Admin, first_and_count};
+use crate::erasures::eraser::{Eraser, RETRY_INTERVAL};
+use crate::erasures::search::{BacklogSearch, Unhandled};
+use crate::erasures::selection::stateful_groups;
+use crate::erasures::tally::Found;
+use crate::error::{EraseError, FindError};
+use crate::lock::lock;
+use crate::question::Question;
+use crate::view::VIEW_TIMEOUT;
+
+/// A healthy group handles an event within this time, so such an event refuses no erasure.
+const HANDLING_WAIT: Duration = Duration::from_secs(1);
+/// The events of one [`Command::SkipEvents`], which looks for each of them in every group.
+const SKIPPED_EVENTS_MAX: usize = 1_000;
+/// Subscriptions that an error names.
+const NAMED_MAX: usize = 5;
+
+/// The state at the cut, and the hold that keeps the data of the keys as it was then.
+type Cut = (Box<StateMachine>, KeyHold);
+
+impl Eraser {
+    pub(super) async fn run_steps(self: &Arc<Self>) -> Result<EraseInfo, EraseError> {
+        let state = self.state().await?;
+        state.check_erasure_room(&self.scope).map_err(|it| FindError::Command(it.into()))?;
+        if self.counts_events() {
+            self.count_events(&state).await.map_err(FindError::from)?;
+        }
+        // The long part of the search needs no hold.
+        let mut search = BacklogSearch::default();
+        let (state, unhandled) = self.search(&mut search).await?;
+        if self.request.dry_run {
+            self.count_unhandled(&unhandled);
+            self.take_data(&state).await?;
+            return Ok(self.describe(&state, None));
+        }
+        let (cut, hold) = match self.request.discard_unhandled {
+            true => self.cut_by_skipping(&mut search).await.map_err(interrupted)?,
+            false => self.cut_when_handled(&mut search).await?,
+        };
+        let index = self.erase(&cut).await.map_err(interrupted)?;
+        drop(hold);
+        info!(id = index.get(), n_keys = self.scope.keys.len(), "keys were erased");
+        // Reads of data catch up by themselves, but the status of a node does not.
+        self.admin.control.ask_admins::<bool>(&Question::ForgetErased, VIEW_TIMEOUT).await;
+        self.admin.forget_erased().await;
+        Ok(self.describe(&cut, Some(index)))
+    }
+
+    /// The first round ends the work that was under way. The second round finds the events that it has emitted.
+    async fn cut_by_skipping(&self, search: &mut BacklogSearch) -> Result<Cut, FindError> {
+        let hold = self.hold().await?;
+        self.skip(self.search(search).await?.1).await?;
+        let (cut, unhandled) = self.search(search).await?;
+        self.skip(unhandled).await?;
+        Ok((cut, hold))
+    }
+
+    /// It removes nothing.
+    async fn cut_when_handled(&self, search: &mut BacklogSearch) -> Result<Cut, EraseError> {
+        let deadline = self.admin.node.now() + HANDLING_WAIT;
+        loop {
+            let (_, mut unhandled) = self.search(search).await?;
+            if unhandled.is_empty() {
+                let hold = self.hold().await?;
+                let (cut, arrived) = self.search(search).await?;
+                if arrived.is_empty() {
+                    return Ok((cut, hold));
+                }
+                unhandled = arrived;
+            }
+            if deadline <= self.admin.node.now() {
+                return Err(self.refusal(&unhandled));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn hold(&self) -> Result<KeyHold, FindError> {
+        let hold = self.admin.control.hold_keys(self.scope.clone());
+        // Timers and scheduled events that were proposed before the hold are in their topics after any later command.
+        self.run(Command::SkipEvents { events: Vec::new() }).await?;
+        Ok(hold)
+    }
+
+    async fn search(
+        &self,
+        search: &mut BacklogSearch,
+    ) -> Result<(Box<StateMachine>, Unhandled), FindError> {
+        let state = self.state().await?;
+        let unhandled = search.find(self, &state).await?;
+        Ok((state, unhandled))
+    }
+
+    async fn skip(&self, unhandled: Unhandled) -> Result<(), FindError> {
+        self.count_unhandled(&unhandled);
+        let events: BTreeSet<_> =
+            unhandled.into_iter().map(|(_, topic, offset)| (topic, offset)).collect();
+        for events in Vec::from_iter(events).chunks(SKIPPED_EVENTS_MAX) {
+            self.run(Command::SkipEvents { events: events.to_vec() }).await?;
+        }
+        Ok(())
+    }
+
+    async fn erase(self: &Arc<Self>, cut: &StateMachine) -> Result<LogIndex, FindError> {
+        self.take_data(cut).await?;
+        let (scope, through) = (self.scope.clone(), cut.applied());
+        let reply =
+            self.run(Command::Erase { scope, through, is_urgent: self.request.wipe_now }).await?;
+        let CommandReply::Erased(index) = reply else { return Err(CommandError::Unknown.into()) };
+        // Another leader would have let the keys go on too early.
+        self.state().await.map(|_| index)
+    }
+
+    /// Counts all data besides events. Unless this is a dry run, it removes all that [`Command::Erase`] does not.
+    async fn take_data(self: &Arc<Self>, cut: &StateMachine) -> Result<(), FindError> {
+        for (group, topic, _) in cut.requests_in(&self.scope) {
+            self.count(Found::Requests(topic, group), 1);
+        }
+        for (name, schedule) in cut.cron_schedules() {
+            let definition = &schedule.definition;
+            // The schedule of a service is a part of its code.
+            if definition.group.is_none()
+                && self.scope.has_topic(definition.topic)
+                && self.request.keys.contains(&definition.event.key)
+            {
+                self.count(Found::Schedules(definition.topic), 1);
+                if !self.request.dry_run {
+                    self.run(ScheduleChange::Remove { name: name.clone() }.into()).await?;
+                }
+            }
+        }
+        self.take_rows(cut).await
+    }
+
+    fn counts_events(&self) -> bool {
+        self.request.count_events.unwrap_or(self.request.dry_run)
+    }
+
+    fn count_unhandled(&self, unhandled: &Unhandled) {
+        unhandled
+            .iter()
+            .for_each(|&(group, topic, _)| self.count(Found::Unhandled(topic, group), 1));
+    }
+
+    fn refusal(&self, unhandled: &Unhandled) -> EraseError {
+        let Admin { reader, reports, .. } = &*self.admin;
+        let places = unhandled.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1)).filter_map(|events| {
+            let &(group, topic, _) = events.first()?;
+            Some(format!(
+                "{} of {} by {}",
+                events.len(),
+                reader.topic_text(topic),
+                reports.group_text(group)
+            ))
+        });
+        let (mut places, n_all) = first_and_count(places, NAMED_MAX);
+        places.extend((NAMED_MAX < n_all).then(|| "and more".to_owned()));
+        EraseError::Unhandled { places: places.join(", ") }
+    }
+
+    fn describe(&self, state: &StateMachine, index: Option<LogIndex>) -> EraseInfo {
+        let Self { admin, scope, .. } = self;
+        let (mut topics, mut at_broker) = (BTreeSet::new(), BTreeSet::new());
+        for topic in state.topics().filter(|it| scope.has_topic(it.id) && !it.name.is_internal()) {
+            let name = topic.name.shown().to_owned();
+            at_broker.extend(admin.reader.check_in_log(&topic.name).is_err().then(|| name.clone()));
+            topics.insert(name);
+        }
+        let wipe_by_ms =
+            admin.node.cluster_ms().saturating_add(millis(admin.reports.wipe_within()));
+        EraseInfo {
+            cursor: None,
+            searched: self.n_searched(),
+            id: index.map(LogIndex::get),
+            dry_run: self.request.dry_run,
+            keys: scope.keys.len() as u64,
+            topics: Vec::from_iter(topics),
+            groups: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
+            at_broker: Vec::from_iter(at_broker),
+            events_counted: self.counts_events(),
+            found: lock(&self.tally).counts(admin),
+            wipe_by: index.map(|_| admin.time_text_of(wipe_by_ms)),
+        }
+    }
+}
+
+impl Admin {
+    /// Applies all erasures so far, which clears the records of this node. Returns whether that has succeeded.
+    pub(crate) async fn forget_erased(&self) -> bool {
+        // A node that is down cannot replace its last view.
+        lock(&self.peer_views).values_mut().for_each(|peer| peer.view.node.problems.clear());
+        self.node.catch_up().await.is_ok()
+    }
+}
+
+/// The text of a command's own error says that nothing was changed, which is not true of the whole erasure.
+fn interrupted(error: FindError) -> EraseError {
+    let reason = match error {
+        FindError::Command(CommandError::NotProposed) => {
+            "the leader has changed, or is busy".to_owned()
+        }
+        error => error.to_string(),
+    };
+    EraseError::Interrupted { reason }
+}

@@ -1,0 +1,245 @@
+//! `tidings erase`: erases all data of some keys, and waits until the nodes have wiped it from their files.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use tidings::api::routes::{Erase, ListErasures};
+use tidings::api::{
+    EraseInfo, EraseRequest, ErasureList, ErasureQuery, PendingErasureInfo, Request,
+};
+use tidings_client::{ClientError, NodeClient};
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::{Output, count, count_noun, table};
+use tidings_command::progress;
+use tokio::time::{Instant, sleep};
+
+use crate::command::confirmation::{can_ask, confirm};
+
+/// A request is repeated for this long, so that an erasure outlasts an election or the restart of a node.
+const RETRY_FOR: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// More topics or groups are only counted.
+const NAMED_MAX: usize = 10;
+
+/// Erase the events, dead letters, replies and state of keys, such as a customer's
+///
+/// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
+/// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data.
+/// Without --topic and --group, the keys are erased everywhere.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// A key to erase; repeat it for up to 1,000 keys
+    #[arg(long = "key", value_name = "KEY", required_unless_present_any = ["keys_from", "pending"])]
+    keys: Vec<String>,
+    /// A file with one key in each line, which keeps the keys out of the history of your shell
+    #[arg(long, value_name = "FILE")]
+    keys_from: Option<PathBuf>,
+    /// A topic or a pattern such as 'orders.*'; can be repeated [default: the topics that the groups read]
+    #[arg(long = "topic", value_name = "TOPIC")]
+    topics: Vec<String>,
+    /// A group or a pattern whose state is erased; can be repeated [default: the groups that read the topics]
+    #[arg(long = "group", value_name = "GROUP")]
+    groups: Vec<String>,
+    /// Also erase events that a group has not handled yet; it will never get them
+    #[arg(long)]
+    discard_unhandled: bool,
+    /// Only count the data; this reads all events of the topics
+    #[arg(long, conflicts_with = "wait")]
+    dry_run: bool,
+    /// Let the nodes wipe their files now, and wait until all of them have done so
+    #[arg(long)]
+    wait: bool,
+    /// Do not ask for confirmation; without a terminal, the command never asks
+    #[arg(short, long)]
+    yes: bool,
+    /// List the erasures that some node has not wiped yet
+    #[arg(long, conflicts_with_all = ["keys", "keys_from", "topics", "groups", "discard_unhandled", "dry_run", "wait"])]
+    pending: bool,
+}
+
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let (client, output) = (&context.client()?, &context.output);
+    if args.pending {
+        let list = client.call(ListErasures::request(&ErasureQuery::default())).await?;
+        return output.one(&list, pending_text);
+    }
+    let Args { mut keys, topics, groups, discard_unhandled, dry_run, wait: wipe_now, .. } = args;
+    if let Some(path) = args.keys_from {
+        let text = std::fs::read_to_string(&path);
+        let text = text.map_err(|error| CliError::File { path, reason: error.to_string() })?;
+        keys.extend(text.lines().filter(|line| !line.is_empty()).map(str::to_owned));
+    }
+    let request = EraseRequest {
+        keys,
+        topics,
+        groups,
+        discard_unhandled,
+        wipe_now,
+        dry_run,
+        ..EraseRequest::default()
+    };
+    if !dry_run && !args.yes && can_ask(output) {
+        let preview = EraseRequest { dry_run: true, count_events: Some(false), ..request.clone() };
+        output.hint(&describe(&erase(client, output, preview).await?));
+        confirm(output, "Erase for good?")?;
+    }
+    let erased = erase(client, output, request).await?;
+    output.one(&erased, describe)?;
+    if !erased.at_broker.is_empty() {
+        output.warn(&format!(
+            "a broker stores {}. Only the copies of this process are erased; the events and dead letters at the \
+             broker stay, and can be delivered again",
+            names(&erased.at_broker, "topic")
+        ));
+    }
+    if wipe_now {
+        await_wipe(client, output, erased.id).await?;
+        output
+            .hint("all nodes have wiped the bytes from their files; older backups still have them");
+    } else if let Some(time) = &erased.wipe_by {
+        output.hint(&format!(
+            "the nodes wipe the bytes from their files by {time}; older backups keep them"
+        ));
+        output.next(&["tidings erase --pending"]);
+    } else if !discard_unhandled && erased.found.iter().any(|it| it.kind == "unhandled_events") {
+        output.hint(
+            "the unhandled events would refuse the erasure, unless you add --discard-unhandled",
+        );
+    }
+    Ok(())
+}
+
+/// Repeats the request until it has a result.
+async fn erase(
+    client: &NodeClient,
+    output: &Output,
+    mut request: EraseRequest,
+) -> Result<EraseInfo, ClientError> {
+    let (mut bar, mut retries) = (None, Retries::default());
+    let result = loop {
+        match retries.call(client, || Erase::request(&request)).await {
+            Ok(EraseInfo { cursor: cursor @ Some(_), searched, .. }) => {
+                bar.get_or_insert_with(|| progress::events(output, None)).set_position(searched);
+                request.cursor = cursor;
+            }
+            result => break result,
+        }
+    };
+    bar.iter().for_each(|bar| bar.finish_and_clear());
+    if result.is_err() && retries.may_have_changed && !request.dry_run {
+        output
+            .warn("an interrupted attempt may have erased a part of the data; repeat the command");
+    }
+    result
+}
+
+async fn await_wipe(
+    client: &NodeClient,
+    output: &Output,
+    id: Option<u64>,
+) -> Result<(), ClientError> {
+    let mut shown = String::new();
+    loop {
+        let mut retries = Retries { has_reached_node: true, ..Retries::default() };
+        let list = retries.call(client, || ListErasures::request(&ErasureQuery { id })).await?;
+        let Some(erasure) = list.erasures.first() else { return Ok(()) };
+        let nodes = waiting_for(erasure, &list);
+        if nodes != shown && !nodes.is_empty() {
+            output.hint(&format!("waiting for {nodes}; the wipe goes on after Ctrl-C"));
+            shown = nodes;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Repeats requests after failures of the cluster, which is harmless for all requests of this command.
+#[derive(Default)]
+struct Retries {
+    /// Before that, a node that cannot be reached is more likely a wrong address.
+    has_reached_node: bool,
+    may_have_changed: bool,
+    /// A search that fails at its end each time must not be repeated for ever, so progress does not reset it.
+    spent: Duration,
+}
+
+impl Retries {
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        client: &NodeClient,
+        request: impl Fn() -> Request<T>,
+    ) -> Result<T, ClientError> {
+        loop {
+            let started = Instant::now();
+            let result = client.call(request()).await;
+            self.has_reached_node |= !matches!(result, Err(ClientError::Unreachable { .. }));
+            let Err(error) = result else { return result };
+            self.may_have_changed |= error.is_outcome_unknown();
+            self.spent += started.elapsed() + POLL_INTERVAL;
+            let is_temporary = match &error {
+                ClientError::Refused(problem) => matches!(problem.status, 429 | 502..=504),
+                ClientError::NotUnderstood { .. } => false,
+                _ => self.has_reached_node,
+            };
+            if !is_temporary || RETRY_FOR < self.spent {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn describe(erased: &EraseInfo) -> String {
+    let verb = if erased.dry_run { "would erase" } else { "erased" };
+    let mut text =
+        format!("{verb} {} in {}", count_noun(erased.keys, "key"), names(&erased.topics, "topic"));
+    if !erased.groups.is_empty() {
+        text += &format!(", and in the state of {}", names(&erased.groups, "group"));
+    }
+    if erased.events_counted && erased.found.is_empty() {
+        return text + "\nnothing was found";
+    }
+    let uncounted =
+        (!erased.events_counted).then(|| ["events", "-", "-", "all"].map(str::to_owned).to_vec());
+    let or_dash = |name: &Option<String>| name.as_deref().unwrap_or("-").to_owned();
+    let rows = erased.found.iter().map(|it| {
+        vec![it.kind.replace('_', " "), or_dash(&it.topic), or_dash(&it.group), count(it.count)]
+    });
+    format!(
+        "{text}\n{}",
+        table(&["KIND", "TOPIC", "GROUP", "COUNT"], uncounted.into_iter().chain(rows))
+    )
+}
+
+fn names(names: &[String], kind: &str) -> String {
+    match names.len() {
+        1..=NAMED_MAX => names.join(", "),
+        n_names => count_noun(n_names as u64, kind),
+    }
+}
+
+fn pending_text(list: &ErasureList) -> String {
+    if list.erasures.is_empty() {
+        return "no erasure is pending: all nodes have wiped their files".to_owned();
+    }
+    let rows = list.erasures.iter().map(|it| {
+        vec![
+            it.id.to_string(),
+            count(it.keys),
+            it.erased_at.clone(),
+            it.wipe_by.clone(),
+            waiting_for(it, list),
+        ]
+    });
+    let text = table(&["ID", "KEYS", "ERASED", "WIPE BY", "WAITING FOR"], rows);
+    if list.more == 0 { text } else { format!("{text}\nand {} more", count(list.more)) }
+}
+
+fn waiting_for(erasure: &PendingErasureInfo, list: &ErasureList) -> String {
+    let describe = |node: &String| match list.nodes_down.contains(node) {
+        true => format!("{node} (down; start it, or remove it)"),
+        false => node.clone(),
+    };
+    erasure.waiting_for.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
