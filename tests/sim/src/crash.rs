@@ -30,6 +30,8 @@ mod node_subject;
 
 mod archive_subject;
 
+mod wipe_subject;
+
 mod bit_flips;
 
 use tidings_log::MemoryDisk;
@@ -43,14 +45,16 @@ use crate::crash::node_subject::NodeSubject;
 use crate::crash::subject::{CrashSubject, Ending, Stop};
 use crate::crash::summary::guarded;
 pub use crate::crash::summary::{Args, Summary};
+use crate::crash::wipe_subject::WipeSubject;
 
 /// Name and constructor of a crash subject.
 type Kind = (&'static str, fn() -> Box<dyn CrashSubject>);
 
-const KINDS: [Kind; 3] = [
+const KINDS: [Kind; 4] = [
     ("log", || Box::new(LogSubject::default())),
     ("node", || Box::new(NodeSubject::default())),
     ("archive", || Box::new(ArchiveSubject::default())),
+    ("wipe", || Box::new(WipeSubject::default())),
 ];
 
 /// The fault that is injected at a disk call.

@@ -23,6 +23,8 @@ mod workload;
 
 mod payload;
 
+mod remains;
+
 mod plan;
 
 mod credentials;

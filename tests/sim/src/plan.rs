@@ -120,6 +120,8 @@ pub struct Plan {
     pub(crate) retention: Retention,
     /// Whether [`COMPACTED_TOPIC`] keeps only the newest event of each key.
     pub(crate) compacts: bool,
+    /// Whether the operator erases keys.
+    pub(crate) erases: bool,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
     pub(crate) handlers: Handlers,
@@ -274,6 +276,8 @@ impl Plan {
             serving,
             retention: random_retention(compacts, rng),
             compacts,
+            // Half of these seeds also compact.
+            erases: matches!(seed % 10, 2 | 5),
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
             workload: Workload::random(rng, load_us),
@@ -363,6 +367,7 @@ impl Plan {
             serving,
             retention: Retention::FOREVER,
             compacts: false,
+            erases: false,
             n_workers: 2,
             handlers: Handlers::default(),
             workload: Workload::plain(),

@@ -12,6 +12,8 @@ mod drive;
 
 mod duplicates;
 
+mod erasures;
+
 mod finish;
 
 mod gaps;
@@ -65,6 +67,7 @@ pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
 use duplicates::ChosenIds;
+use erasures::Erasures;
 use gaps::StoredEvents;
 use instances::Instances;
 use scheduled::ScheduledEvents;
@@ -108,6 +111,7 @@ pub(crate) struct Simulation {
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
     chosen_ids: ChosenIds,
+    erasures: Erasures,
     stored_events: StoredEvents,
     scheduled: ScheduledEvents,
     scheduling: Scheduling,
@@ -178,6 +182,7 @@ impl Simulation {
             memberships: BTreeMap::new(),
             n_emitted: 0,
             chosen_ids: ChosenIds::default(),
+            erasures: Erasures::default(),
             stored_events: StoredEvents::new(),
             scheduled: ScheduledEvents::default(),
             scheduling: Scheduling::default(),

@@ -148,6 +148,10 @@ counts! {
     purges,
     /// Trims applied by a replica.
     trims,
+    /// Events that the operator has erased (I43).
+    erased_events,
+    /// Wipes that a replica has finished (I44).
+    wipes,
     /// Tasks that change the archive of a replica.
     archive_writes,
     /// Offsets that are gaps at the end of a run, on each replica.

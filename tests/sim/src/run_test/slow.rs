@@ -75,6 +75,8 @@ fn every_situation_occurs() {
         ("forbidden_writes", stats.forbidden_writes, 20),
         ("closings", stats.closings, 2),
         ("counted_crashes", stats.counted_crashes, 20),
+        ("erased_events", stats.erased_events, 50),
+        ("wipes", stats.wipes, 10),
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();
     assert!(rare.is_empty(), "{rare:?} of {counts:?}");

@@ -131,6 +131,7 @@ impl Simulation {
         self.check_progress();
         self.operate_groups();
         self.operate_state();
+        self.operate_erasures();
         self.operate_recoveries();
         if let Some((at, start, _)) = self.admin.in_flight
             && self.node(at).start == start

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{io, mem};
 
 use tidings_checker::history::HistoryEvent;
@@ -21,6 +22,8 @@ use crate::node::{Exit, Running, Store};
 use crate::simulation::{MS, SECOND, Simulation};
 
 const CLUSTER: ClusterId = ClusterId::new([7; 16]);
+/// Short, so that most wipes meet faults.
+const WIPE_WITHIN: Duration = Duration::from_secs(4);
 
 /// A replica and the outputs of opening it.
 type Opened = (Box<Replica>, Vec<Output>);
@@ -133,6 +136,7 @@ impl Simulation {
         let options = ReplicaOptions {
             uncommitted_bytes_max,
             retention,
+            wipe_within: WIPE_WITHIN,
             flush_bytes,
             buffer_bytes_max,
             ..options

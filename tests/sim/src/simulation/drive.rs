@@ -343,6 +343,7 @@ impl Simulation {
             self.schedule(at, delay, ProcessEvent::Wake);
         }
         self.check_replica(at);
+        self.check_erasures(at);
     }
 
     pub(crate) fn wake_process(&mut self, at: usize) {

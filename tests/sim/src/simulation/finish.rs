@@ -96,7 +96,7 @@ impl Simulation {
                 return Some(format!("{} is behind the leader: {other:?}", self.id(at)));
             }
         }
-        let waiting = self.unpublished().or_else(|| self.unfired());
+        let waiting = self.unpublished().or_else(|| self.unfired()).or_else(|| self.unwiped());
         waiting.or_else(|| self.undelivered(leader)).or_else(|| self.unclosed(leader))
     }
 
@@ -172,6 +172,7 @@ impl Simulation {
         for at in self.stores() {
             self.record_status(at);
             self.record_state(at);
+            self.check_all_wiped(at);
             if let Some(error) = self.compare_rows(at) {
                 self.fail(format!("{} cannot read its rows: {error}", self.id(at)));
             }

@@ -1,4 +1,4 @@
-//! I42: an offset may be a gap only if its topic is compacted, and has a newer event of its key.
+//! I42: an offset may be a gap only if its event is erased, or if its topic is compacted and has a newer event of its key.
 //!
 //! The removal of an event that a group has not settled needs no check here. The group would settle that event without
 //! a handler, which the checker finds in the history.
@@ -42,8 +42,9 @@ impl Simulation {
     fn may_be_gap(&self, topic: u32, offset: u64) -> bool {
         let events = self.stored_events.range((topic, offset)..(topic, u64::MAX));
         let mut keys = events.map(|(_, (_, key))| key);
-        self.plan.compacts
-            && topic == COMPACTED_TOPIC.get()
-            && keys.next().is_some_and(|key| !key.is_empty() && keys.any(|later| later == key))
+        self.erasures.requested.contains(&(topic, offset))
+            || self.plan.compacts
+                && topic == COMPACTED_TOPIC.get()
+                && keys.next().is_some_and(|key| !key.is_empty() && keys.any(|later| later == key))
     }
 }

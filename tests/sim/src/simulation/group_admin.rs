@@ -49,7 +49,7 @@ impl Simulation {
         }
     }
 
-    fn leading_replica(&self) -> Option<&Replica> {
+    pub(crate) fn leading_replica(&self) -> Option<&Replica> {
         let leader = self.stores().into_iter().find(|at| self.node(*at).leads());
         self.node(leader?).replica()
     }

@@ -119,6 +119,9 @@ impl Simulation {
         events.iter().for_each(|&event| self.stateful.model.store(event));
         self.check_stored_once(accepted.offset_range, &events);
         self.events_appended(accepted, records);
+        if self.plan.erases {
+            self.erasures.remember(accepted);
+        }
         self.remember_events(accepted.offset_range, &accepted.records);
         self.record(HistoryEvent::Placed { node: node.get(), topic, first, events });
     }
@@ -143,6 +146,7 @@ impl Simulation {
         let is_new = |offset: &u64| self.settled.insert((group, topic, *offset));
         let new: Vec<u64> = offsets.filter(is_new).collect();
         for &offset in new.iter().filter(|_| is_dead) {
+            self.erasures.dead.insert((topic, offset));
             if self.forced.contains(&(group, topic, offset)) {
                 self.record(HistoryEvent::ForcedDeadLetter { group, topic, offset });
             }
