@@ -40,6 +40,7 @@ mod deployment;
 mod disk_faults;
 mod disk_space;
 mod duplicates;
+mod erase;
 mod handlers;
 mod history;
 mod inbox;

@@ -41,6 +41,9 @@ def call(operation_id, body=None, status=200, **parameters):
     if body is not None:
         check(body, operation["requestBody"]["content"]["application/json"]["schema"])
     response = send(method, f"{path.format(**parameters)}?{query}", body)
+    # Slow work answers with 202.
+    if isinstance(status, tuple) and response.status in status:
+        status = response.status
     assert response.status == status, (operation_id, response.status, response.read())
     described = operation["responses"][str(status)] if status < 400 else components["responses"]["Problem"]
     media_type = response.headers["content-type"]
@@ -141,6 +144,9 @@ call("listSchedules")
 call("removeSchedule", name="report")
 
 # Removals. A lone node has no other node to remove, and it leaves a group soon after the last lease.
+erasure = {"keys": ["c-1"], "groups": ["carts"], "discard_unhandled": True}
+call("erase", erasure, (200, 202))
+wait_until(lambda: call("listErasures")["erasures"])
 call("cancelScheduled", id="later")
 call("revokeCredential", name="shop")
 call("removeSchemas", topic="orders", type=order["type"])

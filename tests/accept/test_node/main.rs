@@ -9,6 +9,7 @@
 mod carts;
 #[path = "../languages/program.rs"]
 mod cases;
+mod customers;
 mod dispatch;
 mod greedy;
 mod ledger;
@@ -90,6 +91,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),
+        "customers" => node.service(|| customers::Customers),
         "ledger" => ledger::add_to(node)?,
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),

@@ -1,6 +1,7 @@
 //! Keyed state and timers, on whole nodes in memory.
 
 mod emitting;
+mod erasing;
 mod faults;
 mod outages;
 mod rules;
@@ -31,6 +32,8 @@ enum Step {
     Note(String),
     /// Emits the number of lines.
     Emit,
+    /// Schedules an order that notes "scheduled".
+    TellIn(Duration),
     SetTimer(String, Duration),
     CancelTimer(String),
     ExpireIn(Duration),
@@ -87,6 +90,7 @@ impl Accounts {
                 Step::Emit => {
                     cx.emit(Counted { account: order.account.clone(), n_lines: lines.len() })
                 }
+                Step::TellIn(delay) => cx.emit_in(delay, told(&order.account, [note("scheduled")])),
                 Step::SetTimer(name, delay) => cx.set_timer(name, delay),
                 Step::CancelTimer(name) => cx.cancel_timer(name),
                 Step::ExpireIn(delay) => cx.expire_in(delay),

@@ -1,0 +1,210 @@
+//! After an erasure, a marker is in no response, in no file of any node, and in no new backup.
+
+mod file_search;
+
+use std::collections::BTreeSet;
+use std::thread::sleep;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::erase::file_search::places;
+use crate::harness::{
+    Cli, Cluster, NODES, Process, RELAXED, Run, assert_contains, eventually, millis, secs,
+    wait_until,
+};
+
+const PATIENCE: Duration = secs(120);
+/// All keys, ids, headers and payloads of the erased customers have it.
+const MARKER: &str = "Zq7Marker";
+const ERASE: &str = "erase --key Zq7Marker-1 --key Zq7Marker-2";
+/// The commands that show data of customers.
+const READS: [&str; 8] = [
+    "tail customers --from start --no-follow",
+    "tail letters --from start --no-follow",
+    "dead export customers",
+    "scheduled ls --limit 1000",
+    "state ls customers",
+    "state ls customers --timers --limit 1000",
+    "tail tidings.timers.customers --from start --no-follow",
+    "group show customers",
+];
+
+struct Shop {
+    cluster: Cluster,
+    n_published: u64,
+}
+
+impl Shop {
+    fn start(variables: &[(&'static str, &'static str)]) -> Self {
+        Self { cluster: Cluster::of_test_nodes("customers", variables), n_published: 0 }
+    }
+
+    /// The leader can change at any time, and every command of these tests may be repeated.
+    #[track_caller]
+    fn run(&self, words: &str) -> Vec<Value> {
+        eventually(PATIENCE, || self.cluster.try_list(words))
+    }
+
+    /// Publishes one batch. It is compressed if it is large enough.
+    fn publish(&mut self, customers: impl IntoIterator<Item = String>, ending: &str) {
+        let event = |customer: String| {
+            self.n_published += 1;
+            let (id, data) = (format!("{customer}-{}", self.n_published), moved(&customer, ending));
+            json!({"id": id, "type": "customer.moved.v1", "key": customer, "headers": [["user", customer]], "data": data})
+        };
+        let events: Vec<_> = customers.into_iter().map(event).collect();
+        eventually(PATIENCE, || self.cluster.publish_all("customers", &events));
+    }
+
+    /// Gives the marked customers and `n_others` events, state, timers and scheduled events, and some of them a dead
+    /// letter and a reply.
+    fn fill(&mut self, n_others: u64) {
+        let others = || (0..n_others / 2).map(|number| format!("customer-{number}"));
+        self.publish(others().chain([marked(1), marked(2)]).chain(others()), "done");
+        self.publish([marked(1), "customer-0".to_owned()], "fatal");
+        let (key, data) = (marked(2), moved(&marked(2), "done"));
+        self.run(&format!(
+            "publish customers {data} --type customer.moved.v1 --key {key} --reply-from customers"
+        ));
+        wait_until(PATIENCE, || self.run("group show customers")[0]["lag"] == 0);
+    }
+
+    fn places(&self, node: &str) -> BTreeSet<String> {
+        places(&self.cluster.file(node, "data"), MARKER)
+    }
+
+    /// The events with their offsets, the dead letters and the scheduled events of the other customers.
+    fn data_of_others(&self) -> Vec<Value> {
+        let items = READS[..4].iter().flat_map(|words| self.run(words));
+        items.filter(|item| !has_marker(item)).collect()
+    }
+
+    fn reads_with_marker(&self) -> Vec<&'static str> {
+        READS.into_iter().filter(|words| self.run(words).iter().any(has_marker)).collect()
+    }
+
+    fn back_up(&self, dir: &str) -> BTreeSet<String> {
+        self.run(&format!("backup {dir} --keep 1"));
+        places(&self.cluster.folder.join(dir), MARKER)
+    }
+
+    /// Puts the marker into every kind of file, and shows that the search finds it there.
+    fn prepare(&mut self, n_others: u64) {
+        self.fill(n_others);
+        // A wipe moves the events to the archive, and writes a checkpoint and the store.
+        self.run("erase --key nobody --wait");
+        self.fill(n_others);
+        self.publish([marked(1), marked(1)], "fail");
+        self.cluster.wait_for_text("group show customers", "cannot reach");
+        assert_eq!(self.reads_with_marker(), READS);
+        assert!(self.back_up("backups").iter().any(|place| place.ends_with("zstd")));
+        let found = self.places(&self.cluster.leader());
+        for place in ["archive zstd", "ckpt raw", "log lz4", "log raw", "store lz4", "store raw"] {
+            assert!(found.contains(place), "{place} is not among {found:?}");
+        }
+    }
+
+    /// A follower is down all the time, and the leader is killed after each of these pauses.
+    fn erase_under_kills(&self, pauses: &[Duration]) {
+        let (cluster, before) = (&self.cluster, self.data_of_others());
+        cluster.wait_for_text(ERASE, "T0315");
+        let absent = cluster.with_role("follower");
+        cluster.run(&format!("kill {absent}"));
+        let command = cluster.command(&format!("{ERASE} --discard-unhandled --wait"));
+        let mut victim = cluster.leader();
+        let mut erasure =
+            Process::start(command, cluster.folder.join(format!("erase-{}.txt", self.n_published)));
+        for &pause in pauses {
+            sleep(pause);
+            cluster.run(&format!("kill {victim}"));
+            cluster.run(&format!("revive {victim}"));
+            victim = cluster.leader();
+        }
+        eventually(PATIENCE, || {
+            let log = erasure.log();
+            if log.contains(&format!("{absent} (down")) { Ok(()) } else { Err(log) }
+        });
+        assert_eq!(self.reads_with_marker(), [""; 0]);
+        assert_contains(
+            &self.run("erase --pending")[0]["erasures"][0]["waiting_for"].to_string(),
+            &absent,
+        );
+        for dir in ["backups", &format!("new-{}", self.n_published)] {
+            assert_eq!(self.back_up(dir), BTreeSet::new(), "{dir}");
+        }
+
+        cluster.run(&format!("revive {absent}"));
+        assert!(erasure.wait(PATIENCE).success(), "{}", erasure.log());
+        assert!(!erasure.log().contains(MARKER));
+        for node in NODES {
+            assert_eq!(self.places(node), BTreeSet::new(), "{node}");
+        }
+        assert_eq!(self.data_of_others(), before);
+    }
+}
+
+fn marked(number: u64) -> String {
+    format!("{MARKER}-{number}")
+}
+
+fn moved(customer: &str, ending: &str) -> Value {
+    json!({"customer": customer, "address": format!("{customer}-Street"), "ending": ending})
+}
+
+fn has_marker(item: &Value) -> bool {
+    item.to_string().contains(MARKER)
+}
+
+#[test]
+#[ignore = "three processes"]
+fn erased_keys_leave_every_file() {
+    let mut shop = Shop::start(&[RELAXED]);
+    shop.prepare(30);
+    shop.erase_under_kills(&[millis(20)]);
+}
+
+mod slow {
+    use super::*;
+
+    /// The kills move through the command and through the wipe. The same keys get new data in each round.
+    #[test]
+    #[ignore = "slow"]
+    fn erased_keys_leave_every_file_whenever_the_leader_dies() {
+        let mut shop = Shop::start(&[RELAXED]);
+        for pause_ms in [0, 5, 10, 20, 40, 80, 300, 1_100] {
+            shop.prepare(40);
+            shop.erase_under_kills(&[millis(pause_ms), millis(1_200 - pause_ms)]);
+        }
+    }
+
+    /// Once the store has flushed the removal of the rows, only its free pages can have the marker.
+    #[test]
+    #[ignore = "slow"]
+    fn free_pages_keep_the_marker_until_the_wipe() {
+        let mut shop = Shop::start(&[RELAXED, ("TIDINGS_RETENTION__ARCHIVE_AFTER", "1s")]);
+        shop.publish((0..500).map(marked), "done");
+        wait_until(PATIENCE, || shop.places("n1").contains("store lz4"));
+        shop.cluster.folder.write("keys", (0..500).map(|it| marked(it) + "\n").collect::<String>());
+        shop.run("erase --keys-from keys --discard-unhandled");
+        shop.publish(["latecomer".to_owned()], "done");
+        wait_until(PATIENCE, || {
+            places(&shop.cluster.file("n1", "data"), "latecomer").contains("store raw")
+        });
+        assert!(shop.places("n1").contains("store lz4"));
+        shop.run("erase --keys-from keys --wait");
+        assert_eq!(shop.places("n1"), BTreeSet::new());
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_late_wipe_is_a_problem_until_its_node_returns() {
+        let shop = Shop::start(&[RELAXED, ("TIDINGS_RETENTION__WIPE_WITHIN", "2s")]);
+        shop.cluster.run("kill n3");
+        shop.cluster.command(ERASE).text();
+        shop.cluster.wait_for_text("status", "Erased data is still in the files of n3");
+        shop.cluster.wait_for_metric("n1", "tidings_erasures_overdue 1");
+        shop.cluster.run("revive n3");
+        shop.cluster.wait_for_metric("n1", "tidings_erasures_pending 0");
+    }
+}

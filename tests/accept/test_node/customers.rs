@@ -1,0 +1,57 @@
+//! A service that copies the address of a customer to every place that an erasure has to reach.
+
+use tidings::prelude::*;
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "customers", type = "customer.moved.v1", key = customer)]
+struct Moved {
+    customer: String,
+    address: String,
+    /// `fatal` and `fail` make the handler fail.
+    ending: String,
+}
+
+#[derive(Event, Serialize, Deserialize, Clone)]
+#[event(topic = "letters", type = "letter.sent.v1", key = customer)]
+struct Sent {
+    customer: String,
+    address: String,
+}
+
+pub(crate) struct Customers;
+
+impl Service for Customers {
+    const GROUP: &'static str = "customers";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::moved).on(Self::reminded)
+    }
+}
+
+impl Stateful for Customers {
+    type State = String;
+}
+
+impl Customers {
+    async fn moved(&mut self, state: &mut String, moved: Moved, cx: &mut Cx) -> Handled {
+        let Moved { customer, address, ending } = moved;
+        match ending.as_str() {
+            "fatal" => return Err(Failure::fatal(format!("nobody lives at {address}"))),
+            "fail" => Err(format!("cannot reach {address}"))?,
+            _ => {}
+        }
+        // A state of this size is compressed.
+        *state += &address.repeat(40);
+        cx.reply(&address);
+        cx.set_timer("now", 0.secs());
+        cx.set_timer("later", 600.mins());
+        let letter = Sent { customer, address };
+        cx.emit(letter.clone());
+        cx.emit_in(600.mins(), letter);
+        Ok(())
+    }
+
+    async fn reminded(&mut self, _: &mut String, _: Timer, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}
