@@ -25,7 +25,7 @@ impl Orders {
 }
 
 /// About 320 bytes of JSON.
-fn order(seed: u64) -> Box<RawValue> {
+pub(crate) fn order(seed: u64) -> Box<RawValue> {
     let rng = &mut SplitMix::new(seed);
     let items: Vec<_> = (0..=rng.below(3)).map(|_| item(rng)).collect();
     let order = json!({

@@ -71,7 +71,7 @@ impl SmallNode {
 }
 
 fn load(number: u64, text_bytes: usize) -> Value {
-    let data = json!({ "number": number, "text": "a".repeat(text_bytes) });
+    let data = json!({ "number": number, "text": noise(text_bytes) });
     json!({ "type": "load.added.v1", "key": number.to_string(), "data": data })
 }
 
@@ -140,7 +140,7 @@ mod slow {
             ("the scheduled events of the topic t", r#""deliver_at":"7d","#, "topic rm t"),
             ("the events of the topic t", "", "topic set t --bytes 1MiB"),
         ] {
-            let event = format!(r#"{{"type":"a.v1",{time}"data":"{}"}}"#, "a".repeat(1_000_000));
+            let event = format!(r#"{{"type":"a.v1",{time}"data":"{}"}}"#, noise(1_000_000));
             for small in SmallNode::of_each_size() {
                 small.grow(holder, |_| drop(small.node.post_events("t", [&event])));
                 let refused =

@@ -310,8 +310,10 @@ mod slow {
             node.stop();
             node.start(second);
 
-            let (image, n_requests) = ("x".repeat(16 << 10), published_bytes / (60 * (16 << 10)));
-            let scan = |number| {
+            let (images, n_requests) =
+                (noise(60 * (16 << 10)), published_bytes / (60 * (16 << 10)));
+            let scan = |number: u64| {
+                let image = &images[number as usize % 60 * (16 << 10)..][..16 << 10];
                 let data = format!(r#"{{"number":{number},"image":"{image}"}}"#);
                 format!(r#"{{"type":"scan.stored.v1","key":"{number}","data":{data}}}"#)
             };

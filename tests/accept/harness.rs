@@ -30,6 +30,7 @@ pub(crate) use programs::{
     RELAXED, binary, demo, example, python, relaxed, script, test_node, through, tidings, tool,
 };
 pub(crate) use sign_ups::{Outcome, Request, SignUps};
+pub(crate) use tidings_types::seam::noise;
 pub(crate) use wait::{becomes, eventually, meanwhile, millis, secs, wait_until};
 
 /// The exit code of a node that refuses its settings or its data directory.

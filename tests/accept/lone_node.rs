@@ -75,10 +75,12 @@ mod alone {
         let mut node = Node::new();
         let empty = node.start(demo());
         node.run("topic create filling");
-        let event = json!({ "type": "filling.v1", "data": "x".repeat(16 << 10) }).to_string();
+        let text = noise(60 * (16 << 10));
+        let event = |idx: usize| json!({ "type": "filling.v1", "data": text[idx * (16 << 10)..][..16 << 10] });
+        let events: Vec<_> = (0..60).map(|idx| event(idx).to_string()).collect();
         let n_requests = sized(0, 2 << 30) / (60 * (16_u64 << 10));
         for _ in 0..n_requests {
-            node.post_events("filling", [&event; 60]).unwrap();
+            node.post_events("filling", &events).unwrap();
         }
         node.kill();
         let filled = node.start(demo());

@@ -33,6 +33,7 @@ mod brokers;
 mod clients;
 mod cluster;
 mod commands;
+mod compression;
 mod consumers;
 mod dashboard;
 mod dependencies;

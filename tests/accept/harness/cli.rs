@@ -162,7 +162,7 @@ pub(crate) trait Cli {
 
     /// Publishes events of one megabyte each to the topic `t`.
     fn publish_megabytes(&self, n: usize) -> Result<(), String> {
-        let event = format!(r#"{{"type":"a.v1","data":"{}"}}"#, "a".repeat(1_000_000));
+        let event = format!(r#"{{"type":"a.v1","data":"{}"}}"#, super::noise(1_000_000));
         self.publish_all("t", std::iter::repeat_n(&event, n))
     }
 

@@ -48,7 +48,7 @@ impl Client {
 
     /// Publishes an order with this many bytes of padding.
     pub(crate) fn publish(&mut self, what: &str, n_bytes: usize) -> io::Result<(u16, Value)> {
-        let data = json!({ "what": what, "padding": "x".repeat(n_bytes) });
+        let data = json!({ "what": what, "padding": crate::harness::noise(n_bytes) });
         let event = json!({ "type": "order.v1", "key": "all", "data": data });
         let (status, body) = self.request("POST", EVENTS, &event.to_string())?;
         Ok((status, serde_json::from_str(&body).unwrap()))

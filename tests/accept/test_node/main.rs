@@ -37,6 +37,7 @@ use tidings::axum::routing::post;
 use tidings::axum::{Router, extract};
 use tidings::config::load::{Options, load};
 use tidings::prelude::*;
+use tidings_types::seam::noise;
 
 fn main() -> tidings::Result<()> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -313,7 +314,7 @@ impl Profiles {
         _: &mut Cx,
     ) -> Handled {
         profile.n_visits += 1;
-        profile.text = format!("{:010}", visit.user).repeat(100);
+        profile.text = format!("{:010}{}", visit.user, noise(990));
         Ok(())
     }
 }
@@ -352,7 +353,7 @@ impl Hoard {
         if load.number == 0 {
             cx.emit_in(60.mins(), LoadDue { number: 0 });
         }
-        *state = "a".repeat(100_000);
+        *state = noise(100_000);
         if load.text.is_empty() { Ok(()) } else { Err(Failure::fatal("the load has a text")) }
     }
 }

@@ -57,15 +57,11 @@ impl Rng for SplitMix {
     }
 }
 
-/// Random letters and digits, which are the same at each call. Unlike repeated padding, they take their full size in
-/// the log, so tests can fill a disk with them.
+/// Random text that needs no escapes in JSON, and is the same at each call. Unlike repeated padding, it takes its full
+/// size in the log, so tests can fill a disk with it.
 pub fn noise(n_bytes: usize) -> String {
-    /// LZ4 finds no repetition at this distance.
-    const PERIOD_BYTES: usize = 1 << 16;
     let mut rng = SplitMix::new(0);
-    let letters = (0..n_bytes.min(PERIOD_BYTES)).map(|_| rng.below(36) as u32);
-    let period: String = letters.filter_map(|digit| char::from_digit(digit, 36)).collect();
-    let mut text = period.repeat(n_bytes.div_ceil(PERIOD_BYTES));
-    text.truncate(n_bytes);
-    text
+    // The quotation mark comes before this range.
+    let bytes = (0..n_bytes).map(|_| b'#' + rng.below((b'~' - b'#').into()) as u8);
+    bytes.map(|byte| if byte == b'\\' { '~' } else { byte.into() }).collect()
 }

@@ -23,6 +23,7 @@ fn three_nodes_keep_all_invariants() {
     assert!(stats.acked > 4_000 && stats.powercuts > 20 && stats.cuts > 10, "{stats:?}");
     assert!(stats.duplicates > 100, "{stats:?}");
     assert!(stats.committed_successes > 500 && stats.timer_effects > 20, "{stats:?}");
+    assert!(stats.compressed_sections > 100, "{stats:?}");
     assert!(stats.flushes > 100 && stats.row_fetches > 2 && stats.row_checks > 100, "{stats:?}");
 }
 
