@@ -19,9 +19,9 @@ import uuid
 from http.client import HTTPException
 from pathlib import Path
 
-ROUNDS_PER_SECOND = 3
-ORDERS_PER_ROUND = 100
-N_CUSTOMERS = 2_000
+ROUNDS_PER_SECOND = 2
+ORDERS_PER_ROUND = 70
+N_CUSTOMERS = 5_000
 SLOPE_MIB_PER_MINUTE_MAX = 0.2
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
