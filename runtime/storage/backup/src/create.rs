@@ -189,7 +189,7 @@ impl Backup<'_, '_> {
         let filter: ErasureFilter = state.erasures_after(applied).collect();
         for &name in state.retained().flat_map(|(topic, events)| files.overlapping(topic, &events))
         {
-            if !filter.has_topic(name.topic) {
+            if !self.directory.may_have_erased_events(name, &filter) {
                 self.files.add(name);
             } else if let Some(parsed) = self.read(name) {
                 let file = without_erased(parsed, &filter);

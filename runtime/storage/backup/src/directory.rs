@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, small_file};
+use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Disk, ErasureFilter, small_file};
 use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 
@@ -206,6 +206,11 @@ impl BackupDirectory {
     /// Whether an archive file exists with its size.
     pub(crate) fn has_events(&self, name: &ArchiveName) -> bool {
         self.has(&format!("{EVENTS}/{name}"), name.n_bytes)
+    }
+
+    pub(crate) fn may_have_erased_events(&self, name: ArchiveName, filter: &ErasureFilter) -> bool {
+        filter.has_topic(name.topic)
+            && filter.concerns_file(&*self.disk, &format!("{EVENTS}/{name}"))
     }
 
     /// Whether a file of rows exists with its size.

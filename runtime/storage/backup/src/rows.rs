@@ -94,6 +94,8 @@ impl<'a> RowCopy<'a> {
             if !self.apply_entries(source, export, page.last_write.0)? {
                 return Ok(false);
             }
+            // The entries up to the next write will be needed too. If they are gone, there may be no such write.
+            self.apply_entries(source, export, page.applied)?;
             on_page(self.copied_bytes);
             next = page.next();
         }

@@ -6,6 +6,7 @@
 //!   20 for each chunk: first offset u64 · newest stored time so far u64 · length u32 · crc32c u32
 //!                      uncompressed length u32
 //!      then the chunks, each a zstd frame with a sequence of blocks and gaps
+//!      then the list of keys
 //!
 //!   block   log index u64 · stored time u64 · at u32 · length u32 · records section
 //!   gap     log index u64 · stored time u64 · at u32 · 0 u32 · number of offsets u32
@@ -31,6 +32,7 @@ use crate::block::Block;
 use crate::chunk_cache::ChunkCache;
 use crate::disk::File;
 use crate::identity::FORMAT;
+use crate::key_list::KeyList;
 
 const MAGIC: u32 = 0x4352_4154; // "TARC"
 const FIXED_BYTES: usize = 20;
@@ -80,6 +82,7 @@ impl ArchiveFile {
             table.put_u32_le(chunk.len() as u32);
             body.put_slice(&compressed);
         }
+        body.extend(KeyList::of(blocks).encode());
         let topic = blocks.first().expect("a file has blocks").offset_range.topic;
         let n_chunks = (table.len() / CHUNK_HEAD_BYTES) as u32;
         let head = [[FORMAT, topic.get(), n_chunks].map(u32::to_le_bytes).concat(), table].concat();
@@ -94,6 +97,10 @@ impl ArchiveFile {
         let mut blocks = Vec::new();
         for chunk in &head.chunks {
             chunk.parse(head.topic, body.bytes(chunk.n_bytes)?, &mut blocks)?;
+        }
+        let keys = KeyList::of(&blocks).encode();
+        if body.bytes(keys.len())? != keys {
+            return Err(body.malformed("its list of keys does not match its events"));
         }
         body.end()?;
         let file = Self::named(&blocks, bytes).ok_or(body.malformed("it has no events"))?;

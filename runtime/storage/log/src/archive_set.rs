@@ -52,6 +52,13 @@ impl ArchiveSet {
         self.by_topic.get(&topic).map_or(&[], Vec::as_slice)
     }
 
+    /// The files of a topic that end after an offset, and the files of all later topics.
+    pub(crate) fn after(&self, from: (TopicId, Offset)) -> impl Iterator<Item = ArchiveName> {
+        self.by_topic.range(from.0..).flat_map(move |(_, files)| {
+            files.iter().skip(files.partition_point(|it| (it.topic, it.end) <= from)).copied()
+        })
+    }
+
     /// The files with at least one of these events.
     pub fn overlapping(&self, topic: TopicId, events: &Range<Offset>) -> &[ArchiveName] {
         let files = self.of_topic(topic);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidings_types::effect::OffsetRange;
+use tidings_types::erasure::{Erasure, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
@@ -180,4 +181,26 @@ fn wrong_uncompressed_size_is_refused() {
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         assert!(ArchiveFile::parse(bytes.into()).unwrap_err().why.ends_with(why));
     }
+}
+
+/// The events of the first file are damaged, so a wipe that read them would fail.
+#[test]
+fn wipe_reads_only_the_files_with_an_erased_key() {
+    let disk = MemoryDisk::new();
+    let log = start(&disk).unwrap().log;
+    let reader = log.reader();
+    store(&reader, 0..10, |_| 1);
+    store(&reader, 10..20, |offset| 1 + offset % 2);
+    store(&reader, 20..30, |_| 3);
+    let before = reader.archive().files();
+    assert!(disk.flip(&archive_index::path(reader.cluster(), before[0]), 800));
+    let scope = ErasureScope { keys: [KeyDigest::of(b"2")].into(), topics: None };
+    let (index, through) = (index(99), index(98));
+    log.erase(&Erasure { index, through, scope, ts_ms: 0, is_urgent: true }.into());
+    let mut next = Some(Default::default());
+    while let Some(from) = next {
+        next = reader.wipe_archive_file(from).unwrap();
+    }
+    let after = reader.archive().files();
+    assert_eq!((after[0], after[1].n_events, after[2]), (before[0], 5, before[2]));
 }

@@ -8,6 +8,8 @@ use tidings_types::id::TopicId;
 use tidings_types::offset::LogIndex;
 
 use crate::block::Block;
+use crate::disk::Disk;
+use crate::key_list::KeyList;
 
 /// A set of erasures. An event costs one lookup, however many there are, and a block that no erasure can
 /// concern is not read.
@@ -39,6 +41,15 @@ impl ErasureFilter {
     /// Whether the topic can have erased events.
     pub fn has_topic(&self, topic: TopicId) -> bool {
         LogIndex::ZERO < self.through(topic)
+    }
+
+    /// Whether the archive file at this path can have an erased key. It reads only the file's list of keys.
+    pub fn concerns_file(&self, disk: &dyn Disk, path: &str) -> bool {
+        KeyList::read(disk, path).is_none_or(|keys| self.concerns_keys(&keys))
+    }
+
+    pub(crate) fn concerns_keys(&self, keys: &KeyList) -> bool {
+        self.by_key_hash.keys().any(|&hash| keys.may_contain(hash))
     }
 
     /// Whether the block can have erased events.

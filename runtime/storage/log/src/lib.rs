@@ -56,6 +56,8 @@ mod event_index;
 
 pub mod block;
 
+mod key_list;
+
 mod chunk_cache;
 
 mod erasure_filter;

@@ -10,13 +10,17 @@ use std::io;
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
+use crate::archive_name::ArchiveName;
 use crate::error::ReadError;
+use crate::key_list::KeyList;
 use crate::reader::Reader;
 use crate::write_job::Rolled;
 use crate::{archive_index, checkpoint, segment, small_file};
 
 /// Located next to IDENTITY. It names the last entry that a finished wipe has covered.
 const FILE: &str = "WIPED";
+/// The archive files whose keys one step reads.
+const STEP_FILES: usize = 256;
 
 /// All of these calls wait for the disk.
 impl Reader {
@@ -32,7 +36,7 @@ impl Reader {
         Ok(LogIndex::new(intact.map_or(0, |(index, _)| u64::from_le_bytes(*index))))
     }
 
-    /// Reads the next archive file that can have erased events, and rewrites it if it has some. `from` is a topic
+    /// Looks at the next archive files, and rewrites the first file that has erased events. `from` is a topic
     /// and an offset, at first the smallest. Returns the next `from`, or `None` after the last file.
     ///
     /// # Errors
@@ -43,15 +47,29 @@ impl Reader {
     ) -> Result<Option<(TopicId, Offset)>, ReadError> {
         // A copy that has read its events before the erasure must add its file first.
         drop(self.shared.archive_writer());
-        let later = self.archive().files().into_iter().filter(|it| from < (it.topic, it.end));
-        let mut topics = later.map(|name| name.topic);
-        let Some(topic) = topics.find(|&topic| self.shared.erasures().has_topic(topic)) else {
-            return Ok(None);
-        };
-        let offset = if topic == from.0 { from.1 } else { Offset::ZERO };
-        let filter = |block| self.shared.erasures().apply(block);
-        let end = self.archive().rewrite(topic, offset, filter)?;
-        Ok(Some((topic, end.unwrap_or(Offset::new(u64::MAX)))))
+        let names: Vec<_> =
+            self.shared.events().archive.files.after(from).take(STEP_FILES).collect();
+        let mut done = None;
+        for name in names {
+            if self.may_have_erased_events(name) {
+                // The file may have been joined with another file since, so only its place counts.
+                let (topic, offset) = done.unwrap_or(from).max((name.topic, Offset::ZERO));
+                let filter = |block| self.shared.erasures().apply(block);
+                let end = self.archive().rewrite(topic, offset, filter)?;
+                return Ok(Some((topic, end.unwrap_or(name.end))));
+            }
+            done = Some((name.topic, name.end));
+        }
+        Ok(done)
+    }
+
+    /// The applier must not wait for the disk, so the filter is not locked during the read.
+    fn may_have_erased_events(&self, name: ArchiveName) -> bool {
+        if !self.shared.erasures().has_topic(name.topic) {
+            return false;
+        }
+        let keys = KeyList::read(self.disk(), &archive_index::path(self.cluster(), name));
+        keys.is_none_or(|keys| self.shared.erasures().concerns_keys(&keys))
     }
 
     /// Ends a wipe of the entries up to `through`: removes older checkpoints and unused archive files, makes all

@@ -17,7 +17,7 @@ pub struct WriteJob {
     pub(crate) entries: Vec<Entry>,
     pub(crate) hard_state: Option<HardState>,
     pub(crate) purge: Option<(LogIndex, Term)>,
-    /// The log continues in a new segment after this batch, if one is prepared.
+    /// The log continues in a new segment after this batch, if enough segments are prepared.
     pub(crate) is_roll: bool,
     /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
     pub(crate) is_tail_recovered: bool,
@@ -62,7 +62,7 @@ pub struct Persisted {
     /// Duration of the write and its fdatasync. Zero without a
     /// [`WriterThread`](crate::thread::WriterThread), because only that thread has a clock.
     pub duration: Duration,
-    /// The result of [`Log::roll`](crate::Log::roll). `None` without such a job, or if no segment was prepared.
+    /// The result of [`Log::roll`](crate::Log::roll). `None` without such a job, or if too few segments were prepared.
     pub rolled: Option<Rolled>,
     pub(crate) entries: Vec<(LogIndex, Term, Position)>,
     /// Segments that accept no more frames.

@@ -212,9 +212,10 @@ impl Writer {
         self.writer.put(frame)
     }
 
-    /// Closes the open segment before it is full. Other jobs must not wait for that, so it needs a prepared segment.
+    /// Closes the open segment before it is full. It never takes the last prepared segment, which a full disk needs
+    /// for the acks that free space.
     fn roll(&mut self) -> Result<Option<Rolled>, WriteError> {
-        if self.prepared.is_empty() {
+        if self.prepared.len() < SEGMENTS_PREPARED {
             return Ok(None);
         }
         self.switch()?;

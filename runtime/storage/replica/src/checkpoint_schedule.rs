@@ -109,7 +109,7 @@ impl CheckpointSchedule {
         self.retention_checked_at = None;
     }
 
-    /// A Checkpoint entry was applied, or a wipe needs a checkpoint. Returns whether this replica writes a checkpoint, whose
+    /// A Checkpoint entry was applied. Returns whether this replica writes a checkpoint, whose
     /// write then keeps the older checkpoints in `kept`.
     pub(crate) fn start(&mut self, index: LogIndex, kept: Vec<LogIndex>, now: Duration) -> bool {
         self.is_proposed = false;
@@ -117,10 +117,16 @@ impl CheckpointSchedule {
         if !self.is_idle() {
             return false;
         }
-        self.writing = Some(index);
-        self.kept = kept;
+        self.start_local(index, kept);
         self.made_at = now;
         true
+    }
+
+    /// Starts a checkpoint of this replica alone, which must be idle. It adds no purge point to the state, so it does
+    /// not put off the next Checkpoint entry.
+    pub(crate) fn start_local(&mut self, index: LogIndex, kept: Vec<LogIndex>) {
+        self.writing = Some(index);
+        self.kept = kept;
     }
 
     /// Whether a checkpoint can start.

@@ -417,7 +417,7 @@ impl Replica {
                 report_applied(recipients, effects, &mut self.replies);
                 self.change_applied(position, false);
                 if wants_checkpoint {
-                    self.checkpoint(position, now, out);
+                    self.checkpoint(now, out);
                 }
             } else {
                 let bad = Damage::BadEntry { index: position.0 };
@@ -550,18 +550,23 @@ impl Replica {
         out.push(Output::SnapshotInstalled);
     }
 
-    fn checkpoint(
-        &mut self,
-        (index, term): (LogIndex, Term),
-        now: StepTime,
-        out: &mut Vec<Output>,
-    ) {
+    /// A Checkpoint entry was applied.
+    fn checkpoint(&mut self, now: StepTime, out: &mut Vec<Output>) {
+        let keep = self.kept_checkpoints(now);
+        if self.checkpoints.start(self.state().applied(), keep.clone(), now.mono) {
+            self.write_checkpoint(keep, out);
+        }
+    }
+
+    /// The older checkpoints that a purge or a new replica may need.
+    fn kept_checkpoints(&self, now: StepTime) -> Vec<LogIndex> {
         let (purged, _) = self.consensus.log().purged();
         let steps = self.checkpoints.purge_steps(purged, self.wanted_purge(now));
-        let keep: Vec<_> = self.state().checkpoints().chain([purged]).chain(steps).collect();
-        if !self.checkpoints.start(index, keep.clone(), now.mono) {
-            return;
-        }
+        self.state().checkpoints().chain([purged]).chain(steps).collect()
+    }
+
+    fn write_checkpoint(&mut self, keep: Vec<LogIndex>, out: &mut Vec<Output>) {
+        let (index, term) = self.applier.applied();
         let last_write = self.applier.last_write();
         let task = DiskTask::WriteCheckpoint {
             index,

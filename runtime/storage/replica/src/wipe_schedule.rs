@@ -24,6 +24,9 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 /// The entries before the checkpoint stay this long. Only a leader knows whether a follower needs them, but this
 /// replica may be about to lead, and a backup may be reading them.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
+/// Unless an erasure is urgent, the purge also waits for this fraction of the delay of a wipe, by default five
+/// minutes. So a node that restarts just then needs no snapshot.
+const RESTART_FRACTION: u32 = 6;
 
 /// The wipes of one replica. One wipe runs at a time.
 #[derive(Debug)]
@@ -34,6 +37,8 @@ pub(crate) struct WipeSchedule {
     wiped: LogIndex,
     /// The cluster time of the next wipe, and the last entry with erased data when that time was computed.
     due: Option<(u64, LogIndex)>,
+    /// For how long a wipe has been due, as of the last tick.
+    due_for: Option<Duration>,
     running: Option<Wipe>,
 }
 
@@ -78,7 +83,7 @@ pub(crate) enum WipeStep {
 impl WipeSchedule {
     /// Half of the time `within` collects erasures, and the other half is for the work.
     pub(crate) fn new(within: Duration, wiped: LogIndex) -> Self {
-        Self { delay: within / 2, wiped, due: None, running: None }
+        Self { delay: within / 2, wiped, due: None, due_for: None, running: None }
     }
 
     pub(crate) const fn wiped(&self) -> LogIndex {
@@ -89,22 +94,29 @@ impl WipeSchedule {
         self.running.is_some()
     }
 
-    /// Whether this node must start a wipe at this cluster time.
-    pub(crate) fn is_due(&mut self, state: &StateMachine, node: NodeId, now_ms: u64) -> bool {
+    /// Notes whether a wipe of this node is due at this cluster time.
+    pub(crate) fn tick(&mut self, state: &StateMachine, node: NodeId, now_ms: u64) {
         let last = state.last_erased_entry();
-        if self.is_running() || last <= self.wiped {
-            return false;
-        }
-        if self.due.is_none_or(|(_, computed_at)| computed_at != last) {
-            self.due = Some((state.wipe_due_ms(self.wiped, self.delay), last));
-        }
-        // The others believe that the bytes are gone, but this directory is an old copy.
-        let is_rolled_back = self.wiped < state.wiped(node);
-        is_rolled_back || self.due.is_some_and(|(due_ms, _)| due_ms <= now_ms)
+        let due_ms = match self.due {
+            _ if last <= self.wiped => u64::MAX,
+            // The others believe that the bytes are gone, but this directory is an old copy.
+            _ if self.wiped < state.wiped(node) => 0,
+            Some((due_ms, computed_at)) if computed_at == last => due_ms,
+            _ => state.wipe_due_ms(self.wiped, self.delay),
+        };
+        self.due = Some((due_ms, last));
+        self.due_for = match due_ms {
+            0 => Some(Duration::MAX),
+            _ => now_ms.checked_sub(due_ms).map(Duration::from_millis),
+        };
+    }
+
+    /// Whether a wipe must start.
+    pub(crate) const fn is_due(&self) -> bool {
+        self.due_for.is_some() && !self.is_running()
     }
 
     pub(crate) fn start(&mut self, through: LogIndex) {
-        self.due = None;
         self.running = Some(Wipe {
             through,
             rolled: Rolled::default(),
@@ -147,6 +159,7 @@ impl WipeSchedule {
     pub(crate) fn wants_purge(&self, now: Duration) -> bool {
         let wants = |wipe: &Wipe| matches!(wipe.phase, Phase::Purging) && wipe.paused_until <= now;
         self.running.as_ref().is_some_and(wants)
+            && self.due_for.is_none_or(|time| self.delay / RESTART_FRACTION <= time)
     }
 
     pub(crate) const fn roll_started(&mut self, job: u64) {
@@ -161,8 +174,8 @@ impl WipeSchedule {
             wipe.rolled = rolled;
             wipe.phase = Phase::TaskDue(WipeTask::RewriteArchive { from: Default::default() });
         } else if matches!(wipe.phase, Phase::Rolling { job } if job <= done.job) {
-            wipe.phase = Phase::RollDue;
-            wipe.back_off(now);
+            wipe.phase = Phase::TaskDue(WipeTask::CheckSpace);
+            wipe.paused_until = now + RETRY_AFTER_MIN;
         }
     }
 
@@ -178,10 +191,12 @@ impl WipeSchedule {
                 Phase::TaskDue(rest)
             }
             (_, Some(rest)) => Phase::TaskDue(rest),
+            (WipeTask::CheckSpace, None) => Phase::RollDue,
             (WipeTask::RewriteArchive { .. }, None) => Phase::Checkpointing,
             (WipeTask::RewriteStore, None) => Phase::TaskDue(WipeTask::Finish { through, rolled }),
             (WipeTask::Finish { .. }, None) => {
-                (self.wiped, self.running) = (through, None);
+                self.wiped = through;
+                (self.running, self.due, self.due_for) = (None, None, None);
                 return true;
             }
         };

@@ -1,7 +1,7 @@
 //! The disk work of a wipe, in steps that are short enough for flushes and purges to run between them.
 
 use thiserror::Error;
-use tidings_log::{ReadError, Reader, Rolled};
+use tidings_log::{DiskSpace, ReadError, Reader, Rolled};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
@@ -9,6 +9,8 @@ use tidings_types::offset::{LogIndex, Offset};
 /// One step of a wipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WipeTask {
+    /// Find out whether the disk has room for another segment, after the log could not be rolled.
+    CheckSpace,
     /// Call [`Reader::wipe_archive_file`].
     RewriteArchive { from: (TopicId, Offset) },
     /// Call [`Store::rewrite`].
@@ -20,6 +22,8 @@ pub enum WipeTask {
 /// Why a step of a wipe has failed. It is repeated.
 #[derive(Debug, Error)]
 pub enum WipeError {
+    #[error("the disk is full, so the log cannot leave its open segment")]
+    DiskFull,
     #[error(transparent)]
     Log(#[from] ReadError),
     #[error(transparent)]
@@ -30,6 +34,13 @@ impl WipeTask {
     /// Returns the task that continues this task, if work remains.
     pub(crate) fn run(self, reader: &Reader, store: &Store) -> Result<Option<Self>, WipeError> {
         Ok(match self {
+            Self::CheckSpace => {
+                reader.measure_space();
+                if reader.space() != DiskSpace::Available {
+                    return Err(WipeError::DiskFull);
+                }
+                None
+            }
             Self::RewriteArchive { from } => {
                 reader.wipe_archive_file(from)?.map(|from| Self::RewriteArchive { from })
             }

@@ -1,7 +1,7 @@
 //! Pages of the whole store on their way to another node, or into a backup.
 //!
 //! ```text
-//!   index u64 · term u64 · has more u8 · length u32 · start · write batch
+//!   index u64 · term u64 · applied u64 · has more u8 · length u32 · start · write batch
 //! ```
 
 use bytes::{BufMut, Bytes};
@@ -17,6 +17,8 @@ use crate::write_batch::{WriteBatch, put_bytes};
 pub struct ExportedPage {
     /// The last entry that had written to the store when the page was read.
     pub last_write: (LogIndex, Term),
+    /// The last entry that was applied at that time.
+    pub applied: LogIndex,
     pub start: Bytes,
     pub rows: WriteBatch,
     pub(crate) has_more: bool,
@@ -33,6 +35,7 @@ impl ExportedPage {
         let mut bytes = Vec::with_capacity(self.rows.n_bytes());
         bytes.put_u64_le(self.last_write.0.get());
         bytes.put_u64_le(self.last_write.1.get());
+        bytes.put_u64_le(self.applied.get());
         bytes.put_u8(self.has_more.into());
         put_bytes(&mut bytes, &self.start);
         bytes.extend(self.rows.encode());
@@ -43,10 +46,11 @@ impl ExportedPage {
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("page of rows", bytes);
         let last_write = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
+        let applied = LogIndex::new(reader.u64()?);
         let (has_more, start) = (reader.u8()? != 0, reader.length_prefixed()?);
         let no_progress = reader.malformed("it has no rows after its start");
         let rows = WriteBatch::decode(reader.rest())?;
-        let page = Self { last_write, start, rows, has_more };
+        let page = Self { last_write, applied, start, rows, has_more };
         if has_more && page.next().is_none_or(|next| next <= page.start) {
             return Err(no_progress);
         }

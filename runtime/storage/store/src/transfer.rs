@@ -36,7 +36,13 @@ impl Store {
     pub fn export(&self, start: Bytes, bytes_max: usize) -> Result<ExportedPage, StoreError> {
         let (base, page) = self.scan_keys(start.clone()..key::END, (PAGE_ROWS_MAX, bytes_max))?;
         let rows = page.rows.into_iter().collect();
-        Ok(ExportedPage { last_write: base.newest, start, rows, has_more: page.has_more })
+        Ok(ExportedPage {
+            last_write: base.newest,
+            applied: base.applied,
+            start,
+            rows,
+            has_more: page.has_more,
+        })
     }
 
     /// Takes a step towards a file that has the writes of all entries up to `needed`. Adds `page` if it is the

@@ -24,7 +24,8 @@ impl Replica {
             return;
         }
         let through = state.applied();
-        if self.wipes.is_due(state, self.node, now_ms) && self.snapshots.drop_older(through) {
+        self.wipes.tick(state, self.node, now_ms);
+        if self.wipes.is_due() && self.snapshots.drop_older(through) {
             tracing::info!(%through, "wiping erased data from the files of this node");
             self.wipes.start(through);
         }
@@ -69,7 +70,11 @@ impl Replica {
                 self.wipes.roll_started(job.id);
                 self.consensus.write(job, out);
             }
-            Some(WipeStep::Checkpoint) => self.checkpoint(self.applier.applied(), now, out),
+            Some(WipeStep::Checkpoint) => {
+                let keep = self.kept_checkpoints(now);
+                self.checkpoints.start_local(log.applied, keep.clone());
+                self.write_checkpoint(keep, out);
+            }
             Some(WipeStep::Run(task)) => out.push(Output::Run(DiskTask::Wipe(task))),
             None => {}
         }

@@ -1,6 +1,6 @@
 //! Wipes on a quiet cluster: with a node that was down, with a replaced tail, and with an old copy of a directory.
 
-use tidings_log::ArchiveFile;
+use tidings_log::{ArchiveFile, DiskSpace};
 use tidings_types::erasure::{ErasureScope, KeyDigest};
 
 use super::snapshot_test::purge;
@@ -87,7 +87,9 @@ fn erased_events_are_hidden_at_once_and_wiped_within_an_hour() {
     world.run_for(100 * MS);
     skip(&mut world, 20 * MINUTE);
     assert_eq!((offsets(&world, 0), has_secret(&world, 0)), (vec![1, 3, 4], true));
-    skip(&mut world, 20 * MINUTE);
+    skip(&mut world, 12 * MINUTE);
+    assert!(world.replica(0).wipes.is_running(), "the purge waits for nodes that restart");
+    skip(&mut world, 5 * MINUTE);
     assert_eq!((offsets(&world, 0), has_secret(&world, 0)), (vec![1, 3, 4], false));
     assert_eq!(n_pending(&world), 0);
 }
@@ -145,4 +147,20 @@ fn old_copy_of_a_directory_wipes_again_or_halts() {
             assert_eq!((offsets(&world, 0), has_secret(&world, 0)), (vec![1, 3], false));
         }
     }
+}
+
+/// The last prepared segment is for the acks with which retention frees space.
+#[test]
+fn wipe_on_a_full_disk_does_not_stop_delivery() {
+    let mut world = world_with_secret(&[1]);
+    let (disk, reader) = (world.nodes[0].disk.clone(), world.replica(0).reader());
+    disk.set_free_bytes(0);
+    (0..5).for_each(|_| propose(&mut world, event("bob", &"x".repeat(60_000))));
+    erase(&mut world, true);
+    world.run_for(1_000 * MS);
+    assert_eq!((reader.space(), n_pending(&world)), (DiskSpace::PublishPaused, 1));
+    disk.set_free_bytes(1 << 30);
+    world.nodes[0].running.as_mut().unwrap().writer.prepare().unwrap();
+    world.run_for(5_000 * MS);
+    assert_eq!((has_secret(&world, 0), n_pending(&world)), (false, 0));
 }
