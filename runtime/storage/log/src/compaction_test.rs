@@ -165,7 +165,7 @@ fn small_reads_decompress_a_chunk_once() {
     let [name] = reader.archive().files()[..] else { panic!() };
     assert!(name.n_bytes < name.uncompressed_bytes);
     assert!(reader.read(TOPIC, Offset::ZERO, 1).unwrap()[0].is_gap());
-    assert!(disk.flip(&archive_index::path(reader.cluster(), name), 8 * name.n_bytes - 1));
+    assert!(disk.flip(&archive_index::path(reader.cluster(), name), 8 * (name.n_bytes - 20)));
     assert!(reader.read(TOPIC, Offset::new(4), 1).is_ok());
     assert!(reader.read(TOPIC, Offset::new(4), 1).is_err());
 }
