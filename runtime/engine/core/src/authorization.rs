@@ -239,7 +239,7 @@ impl<'a> Principal<'a> {
     }
 
     fn check_claims(&self, claims: Option<Claims>) -> EventsResult {
-        let Claims { topics, emitters, caller } = claims.ok_or(Refused::Malformed)?;
+        let Claims { topics, emitters, caller, .. } = claims.ok_or(Refused::Malformed)?;
         for &topic in &topics {
             // The log refuses a topic that was removed. It must not get a topic that is being created.
             match self.state.topic_name(topic) {

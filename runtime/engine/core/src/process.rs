@@ -43,6 +43,8 @@ mod requests;
 
 mod scheduled;
 
+mod screened_batches;
+
 mod releaser;
 
 mod ticker;
@@ -86,6 +88,7 @@ use crate::process::memberships::GroupMemberships;
 use crate::process::publish_rates::PublishRates;
 use crate::process::releaser::Releaser;
 use crate::process::requests::{Requester, Requests};
+use crate::process::screened_batches::ScreenedBatches;
 use crate::process::ticker::Ticker;
 use crate::producer::{self, BatchSender, OpenBatches, Producer};
 use crate::screening::{Screened, screen};
@@ -147,6 +150,7 @@ pub struct Process<R> {
     joining: BTreeSet<NodeId>,
     instances: InstanceMonitor,
     publish_rates: PublishRates,
+    screened_batches: ScreenedBatches,
     memberships: GroupMemberships<R>,
     drain: Drain,
     /// Until the log has them, no group is joined: a possible poison event must not be delivered
@@ -265,6 +269,7 @@ impl<R> Process<R> {
             joining: BTreeSet::new(),
             instances: InstanceMonitor::default(),
             publish_rates: PublishRates::default(),
+            screened_batches: ScreenedBatches::default(),
             memberships: GroupMemberships::new(),
             drain: Drain::No,
             poison_events,
@@ -547,6 +552,9 @@ impl<R> Process<R> {
         let effects = Arc::new(effects);
         out.push(Output::Note(Note::Applied(Arc::clone(&effects))));
         for effect in &*effects {
+            if let Effect::Accepted(accepted) = effect {
+                self.screened_batches.committed(&accepted.records);
+            }
             let Effect::BatchReply(result) = effect else { continue };
             if let Some(to) = self.connected_peers.with_producer(result.producer) {
                 out.push(Output::Send { to, message: Message::BatchReply(result.clone()) });
@@ -609,6 +617,7 @@ impl<R> Process<R> {
             out.push(Output::Send { to, message: Message::Disconnect });
         }
         self.work.retain(Work::is_for_member);
+        self.screened_batches = ScreenedBatches::default();
         if let Some(replica) = &self.replica {
             self.releaser.reset(replica.state());
             self.ticker.reset();

@@ -20,6 +20,9 @@ use crate::message::Message;
 use crate::session::{BadMessage, ToLeader};
 use crate::worker_batches::{DeliveryResult, StateChange};
 
+/// The mailbox counts the compressed size of a message, so events that are larger than this multiple are not kept.
+const KEPT_RATIO_MAX: usize = 4;
+
 /// A message of an instance, with the results of its screening.
 #[derive(Debug)]
 pub struct Screened {
@@ -39,6 +42,8 @@ pub(crate) struct Claims {
     pub(crate) emitters: BTreeSet<GroupName>,
     /// The credential that the requests among them name as their caller.
     pub(crate) caller: Option<String>,
+    /// A compressed batch with its decompressed events, which the dispatcher can use.
+    pub(crate) batch: Option<Records>,
 }
 
 impl Screened {
@@ -91,7 +96,11 @@ fn screen_outcomes<'a>(
 impl Claims {
     fn of_batch(section: &Bytes) -> Option<Self> {
         let mut claims = Self::default();
-        claims.add_records(&Records::parse(section.clone()).ok()?)?;
+        let records = Records::parse(section.clone()).ok()?;
+        claims.add_records(&records)?;
+        let is_kept =
+            records.is_compressed() && records.n_bytes() <= KEPT_RATIO_MAX * section.len();
+        claims.batch = is_kept.then_some(records);
         Some(claims)
     }
 

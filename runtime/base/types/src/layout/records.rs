@@ -265,6 +265,16 @@ impl Records {
         decompressed.events.get_or_init(decompress).as_ref().map_err(|malformed| *malformed)
     }
 
+    /// Takes over the events that `other` has decompressed, if both have the same compressed bytes.
+    pub fn share_events_of(&self, other: &Self) {
+        if let Some((own, others)) = self.decompressed.as_ref().zip(other.decompressed.as_ref())
+            && let Some(events) = others.events.get()
+            && self.body == other.body
+        {
+            own.events.get_or_init(|| events.clone());
+        }
+    }
+
     /// The header of the uncompressed section.
     fn header(&self) -> [u8; RECORDS_HEADER_BYTES] {
         let mut header = [0; RECORDS_HEADER_BYTES];

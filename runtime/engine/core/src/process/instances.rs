@@ -74,6 +74,7 @@ impl<R> Process<R> {
             message if self.acts_for_operator(from) => Ok(Verdict::Allow(message)),
             message => {
                 let findings = screen(&message);
+                findings.iter().for_each(|findings| self.keep_decompressed(findings));
                 let principal = self.replica().and_then(|it| Principal::of(it.state(), from));
                 principal.ok_or(BadMessage::NotOpen).and_then(|it| it.authorize(message, findings?))
             }
@@ -85,6 +86,14 @@ impl<R> Process<R> {
             },
             Ok(Verdict::Refuse(message)) => out.push(Output::Send { to: from, message }),
             Err(reason) => out.push(Output::CloseLink { peer: from, reason }),
+        }
+    }
+
+    fn keep_decompressed(&mut self, findings: &Findings) {
+        for batch in findings.iter().flatten().filter_map(|claims| claims.batch.as_ref()) {
+            if 0 < self.dispatcher.n_subscribers(batch.topic) {
+                self.screened_batches.push(batch.clone());
+            }
         }
     }
 
