@@ -23,7 +23,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
-use tidings_types::retention::Retention;
+use tidings_types::retention::{Retention, TopicRetention};
 
 use crate::{
     BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Source, Survivor,
@@ -517,4 +517,22 @@ fn backup_and_recovery_have_no_erased_events() {
     let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
     survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!(count_events(&disk, "archive"), 40);
+}
+
+#[test]
+fn backup_does_not_inherit_the_old_versions_of_a_compacted_topic() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let retention = TopicRetention { compacts: true, ..TopicRetention::default() };
+    node.command(Command::SetRetention { topic: TOPIC, retention });
+    node.backup(&backups, KEEP_ONE).unwrap();
+    let archive = node.replica.reader().archive();
+    archive.rewrite(TOPIC, Offset::ZERO, |block| block.retain(|_, _| false)).unwrap();
+    let sizes = node
+        .replica
+        .state()
+        .due_archived_sizes(|topic, offsets| Some(archive.size_of(topic, offsets)));
+    node.command(Command::ShrinkTopics(sizes));
+    node.backup(&backups, KEEP_ONE).unwrap();
+    let files = restored(&backups, 2).unwrap().replica.reader().archive().files();
+    assert_eq!(files.iter().map(|file| file.n_events).sum::<u64>(), 10);
 }

@@ -12,7 +12,7 @@ use std::num::NonZeroUsize;
 
 use tidings_log::{ArchiveFile, ArchiveName, ArchiveSet, Block, ErasureFilter, Identity};
 use tidings_replica::{CommitMark, StateExport};
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{StateMachine, TopicView};
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
@@ -91,6 +91,9 @@ pub fn create<S: Source>(
             } else if PASSES_MAX < n_passes {
                 return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
             }
+        }
+        if n_passes == 1 {
+            copy.drop_old_versions(&state);
         }
         copy.apply_erasures(&state)?;
         let known: BTreeSet<_> = copy.files.iter().filter(ArchiveName::has_gaps).collect();
@@ -176,6 +179,18 @@ impl Backup<'_, '_> {
         }
         let state = StateMachine::decode(&export.state).map_err(invalid)?;
         Ok((export, state))
+    }
+
+    /// Leaves out the files of each compacted topic that have twice as many events as the topic, which is then copied
+    /// again. Otherwise each backup would inherit all versions that earlier backups have seen.
+    fn drop_old_versions(&mut self, state: &StateMachine) {
+        let has_shrunk = |topic: &TopicView| {
+            let files = self.files.overlapping(topic.id, &(topic.start..topic.end));
+            topic.retention.compacts
+                && 2 * topic.n_events < files.iter().map(|it| it.n_events).sum::<u64>()
+        };
+        let shrunk: BTreeSet<_> = state.topics().filter(has_shrunk).map(|topic| topic.id).collect();
+        self.files = self.files.iter().filter(|file| !shrunk.contains(&file.topic)).collect();
     }
 
     /// Replaces the files that have events of newer erasures. If the state has forgotten one of these erasures, all
