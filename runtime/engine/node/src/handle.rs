@@ -245,6 +245,7 @@ impl NodeHandle {
             (replica.state().clone(), replica.commit_mark(), continues, replica.store().newest().0)
         };
         let (state, mark, continues, last_write) = self.commands.inspect_replica(query).await?;
+        self.shared.backups.begin(state.applied(), self.shared.clock.now());
         let encode = move || {
             let state = state.encode().into();
             StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode()

@@ -10,6 +10,7 @@ pub(crate) mod keyed_semaphore;
 pub(crate) mod known_readers;
 pub(crate) mod member_lease;
 pub(crate) mod pool_sizes;
+pub(crate) mod running_backups;
 pub(crate) mod running_file;
 pub(crate) mod schema_table;
 pub mod service_failure;
@@ -55,6 +56,7 @@ use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
 use crate::shared::known_readers::KnownReaders;
 use crate::shared::member_lease::MemberLease;
+use crate::shared::running_backups::RunningBackups;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
 use crate::shared::service_failure::ServiceFailure;
@@ -111,6 +113,7 @@ pub(crate) struct Shared {
     pub(crate) store_error: Mutex<Option<String>>,
     /// Why the last step of a wipe has failed.
     pub(crate) wipe_error: Mutex<Option<String>>,
+    pub(crate) backups: RunningBackups,
     /// Other nodes that have said that they halt, with their reasons.
     pub(crate) halted: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) credentials: CredentialTable,

@@ -498,7 +498,9 @@ fn backup_and_recovery_have_no_erased_events() {
         files.map(|bytes| ArchiveFile::parse(bytes).unwrap().0.name().n_events).sum()
     };
     let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.after_page = |node, _| node.schedule("meanwhile", 1);
     node.backup(&backups, KEEP_ONE).unwrap();
+    node.after_page = |_, _| {};
     let old_files = backups.list("events").unwrap();
     node.publish("c", 2);
     let keys = [KeyDigest::of(b"a3"), KeyDigest::of(b"c1")].into();

@@ -23,6 +23,11 @@ fn failed(number: u64) -> impl FnOnce(std::io::Error) -> ReadError {
 }
 
 impl Reader {
+    /// The entries up to this index may have erased data, and no filter applies to entries. Does not block.
+    pub fn last_erasure(&self) -> LogIndex {
+        self.shared.erasures().last
+    }
+
     /// [`Reader::read_entries`], without noting damage.
     pub(crate) fn entries_on_disk(
         &self,

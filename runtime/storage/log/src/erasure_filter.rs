@@ -20,10 +20,13 @@ pub struct ErasureFilter {
     through: BTreeMap<TopicId, LogIndex>,
     /// The same for the erasures of all topics.
     all_through: LogIndex,
+    /// The entry of the newest erasure.
+    pub(crate) last: LogIndex,
 }
 
 impl ErasureFilter {
     pub(crate) fn add(&mut self, erasure: &Arc<Erasure>) {
+        self.last = self.last.max(erasure.index);
         for key in &erasure.scope.keys {
             self.by_key_hash.entry(key.hash).or_default().push(Arc::clone(erasure));
         }

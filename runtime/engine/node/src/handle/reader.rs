@@ -220,22 +220,30 @@ impl EventReader {
 
     /// The first of these events as an archive file for a backup, with up to [`ARCHIVE_FILE_BYTES`].
     pub async fn export(&self, topic: TopicId, events: Range<Offset>) -> Result<Bytes, ReadError> {
+        self.shared.backups.keep_alive(self.shared.clock.now());
         let export = move |reader: &Reader| reader.export(topic, events, ARCHIVE_FILE_BYTES);
         Ok(self.read_from_disk(topic, export).await?.bytes().clone())
     }
 
     /// The page of the store at `start` for a backup, as an encoded [`tidings_store::ExportedPage`].
     pub async fn export_rows(&self, start: Bytes) -> Result<Vec<u8>, ReadError> {
+        self.shared.backups.keep_alive(self.shared.clock.now());
         self.read_store(|store| Ok(store.export(start, EXPORT_BYTES).map_err(unreadable)?.encode()))
             .await
     }
 
-    /// The first of these applied entries for a backup, as an encoded [`EntriesExport`].
+    /// The first of these applied entries for a backup, as an encoded [`EntriesExport`]. Entries with erased data
+    /// count as purged, unless they were written during a running backup.
     pub async fn export_entries(
         &self,
         indexes: RangeInclusive<LogIndex>,
     ) -> Result<Vec<u8>, ReadError> {
         let reader = self.shared.storage().reader.clone();
+        let (first, now) = (*indexes.start(), self.shared.clock.now());
+        self.shared.backups.keep_alive(now);
+        if first <= reader.last_erasure() && !self.shared.backups.need(first, now) {
+            return Ok(EntriesExport(Vec::new()).encode());
+        }
         let read = move || EntriesExport::read(&reader, indexes, EXPORT_BYTES);
         self.shared.run_blocking(|| Ok(read().map_err(unreadable)?.encode())).await?
     }

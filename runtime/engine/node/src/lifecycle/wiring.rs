@@ -48,6 +48,7 @@ use crate::shared::credentials::CredentialTable;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
 use crate::shared::known_readers::KnownReaders;
+use crate::shared::running_backups::RunningBackups;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
 use crate::shared::shares::Shares;
@@ -150,6 +151,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         archive_error: Mutex::default(),
         store_error: Mutex::default(),
         wipe_error: Mutex::default(),
+        backups: RunningBackups::default(),
         halted: Mutex::default(),
         credentials: CredentialTable::default(),
         shares: Shares::default(),

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::erasure::KeyDigest;
+use tidings_types::layout::acks::Acks;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::KeyTransactions;
@@ -27,7 +28,7 @@ pub(super) fn is_watching(state: &StateMachine) -> bool {
 
 /// Looks at a section that was applied with these effects.
 pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, effects: &[Effect]) {
-    let mut keys = dropped_keys(kind, body, effects).unwrap_or_default();
+    let mut keys = dropped_keys(kind, body.clone(), effects).unwrap_or_default();
     let mut refused_topics = BTreeSet::new();
     for effect in effects {
         match effect {
@@ -36,7 +37,10 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
             _ => continue,
         };
     }
-    if keys.is_empty() && refused_topics.is_empty() {
+    let has_only_offsets = || {
+        kind == SectionKind::Acks && Acks::parse(body).is_ok_and(|it| it.failed_attempts.is_empty())
+    };
+    if keys.is_empty() && (refused_topics.is_empty() || has_only_offsets()) {
         return;
     }
     let now_ms = state.ts_ms;
@@ -47,13 +51,15 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
     });
 }
 
-/// The keys of a section, unless all its data was stored.
+/// The keys whose data a section has, but may not have stored.
 fn dropped_keys(kind: SectionKind, body: Bytes, effects: &[Effect]) -> Option<BTreeSet<KeyDigest>> {
     let sections = match (kind, effects) {
-        (SectionKind::Records, [accepted @ .., Effect::BatchReply(reply)])
-            if accepted.is_empty() || !reply.duplicates.is_empty() =>
-        {
-            vec![body]
+        (SectionKind::Records, [Effect::BatchReply(_)]) => vec![body],
+        (SectionKind::Records, [.., Effect::BatchReply(reply)]) if !reply.duplicates.is_empty() => {
+            let mut events = (0..).zip(Records::parse(body).ok()?.events().flatten());
+            let dropped =
+                reply.duplicates.iter().filter_map(|it| events.find(|(idx, _)| *idx == it.idx));
+            return Some(dropped.map(|(_, event)| KeyDigest::of(event.key())).collect());
         }
         (SectionKind::KeyTransactions, []) => {
             let transactions = KeyTransactions::parse(body).ok()?.transactions;

@@ -1,0 +1,56 @@
+//! The entries of the log that running backups may read, although an erasure has followed them.
+//!
+//! Entries cannot be filtered. A backup needs the entries after its first state, and nobody else may get them.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tidings_types::offset::LogIndex;
+
+/// After this time without a request, no backup is running.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+
+/// The oldest state of a running backup, and the time of the last request of any backup.
+#[derive(Default)]
+pub(crate) struct RunningBackups(Mutex<Option<(LogIndex, Duration)>>);
+
+impl RunningBackups {
+    /// A backup has got the state after this entry.
+    pub(crate) fn begin(&self, applied: LogIndex, now: Duration) {
+        self.oldest(now).get_or_insert((applied, now)).1 = now;
+    }
+
+    /// A backup has asked for rows, entries or events.
+    pub(crate) fn keep_alive(&self, now: Duration) {
+        if let Some((_, asked_at)) = &mut *self.oldest(now) {
+            *asked_at = now;
+        }
+    }
+
+    /// Whether this entry was written during a running backup.
+    pub(crate) fn need(&self, index: LogIndex, now: Duration) -> bool {
+        self.oldest(now).is_some_and(|(applied, _)| applied < index)
+    }
+
+    fn oldest(&self, now: Duration) -> MutexGuard<'_, Option<(LogIndex, Duration)>> {
+        let mut oldest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        oldest.take_if(|(_, asked_at)| *asked_at + SILENT_MAX < now);
+        oldest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_needs_the_entries_after_its_state_until_it_is_silent() {
+        let (backups, index, at) = (RunningBackups::default(), LogIndex::new, Duration::from_secs);
+        assert!(!backups.need(index(8), at(0)));
+        backups.begin(index(7), at(0));
+        backups.begin(index(9), at(1));
+        backups.keep_alive(at(50));
+        assert!(backups.need(index(8), at(100)) && !backups.need(index(7), at(100)));
+        assert!(!backups.need(index(8), at(111)));
+    }
+}
