@@ -165,7 +165,7 @@ mod tests {
     async fn a_viewer_gets_changes_only_if_it_has_the_previous_tick() {
         let ((ticks, receiver), (sender, mut body)) = (watch::channel(None), Channel::new(1));
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        tokio::spawn(forward(receiver, sender, permit));
+        tokio::runtime::Handle::current().spawn(forward(receiver, sender, permit));
         for (number, expected) in [(1, "whole"), (2, "changes"), (4, "whole"), (5, "changes")] {
             ticks.send_replace(Some(Tick {
                 number,
