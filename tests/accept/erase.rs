@@ -18,6 +18,8 @@ const PATIENCE: Duration = secs(120);
 /// All keys, ids, headers and payloads of the erased customers have it.
 const MARKER: &str = "Zq7Marker";
 const ERASE: &str = "erase --key Zq7Marker-1 --key Zq7Marker-2";
+const REQUEST: &str = r#"publish customers {"customer":"Zq7Marker-2","address":"Zq7Marker-Lane","ending":"done"}
+    --type customer.moved.v1 --key Zq7Marker-2 --reply-from customers"#;
 /// The commands that show data of customers.
 const READS: [&str; 8] = [
     "tail customers --from start --no-follow",
@@ -63,10 +65,7 @@ impl Shop {
         let others = || (0..n_others / 2).map(|number| format!("customer-{number}"));
         self.publish(others().chain([marked(1), marked(2)]).chain(others()), "done");
         self.publish([marked(1), "customer-0".to_owned()], "fatal");
-        let (key, data) = (marked(2), moved(&marked(2), "done"));
-        self.run(&format!(
-            "publish customers {data} --type customer.moved.v1 --key {key} --reply-from customers"
-        ));
+        assert!(has_marker(&self.run(REQUEST)[0]));
         wait_until(PATIENCE, || self.run("group show customers")[0]["lag"] == 0);
     }
 
@@ -178,15 +177,46 @@ mod slow {
         }
     }
 
+    /// No wipe is due, so all files still have the data. One node learns of the erasure only when it returns.
+    #[test]
+    #[ignore = "slow"]
+    fn no_node_returns_the_data_before_its_wipe() {
+        let mut shop = Shop::start(&[RELAXED]);
+        let repeat = format!("{REQUEST} --id first");
+        assert!(has_marker(&shop.run(&repeat)[0]));
+        shop.prepare(30);
+        assert!(has_marker(&shop.run(&repeat)[0]));
+        shop.cluster.run("kill n3");
+        shop.run(&format!("{ERASE} --discard-unhandled"));
+        shop.cluster.run("revive n3");
+        for node in NODES.into_iter().rev() {
+            let server = shop.cluster.at(&[node]);
+            for words in READS {
+                let items = eventually(PATIENCE, || server.try_list(words));
+                assert!(!items.iter().any(has_marker), "{words} at {node}");
+            }
+            for words in
+                [&repeat, "status", "event first", "event customers@0", "event --key Zq7Marker-2"]
+            {
+                let ended = server.command(&format!("-o json {words}")).end();
+                assert!(!ended.stdout.contains(MARKER), "{words} at {node}: {ended:?}");
+            }
+            assert!(shop.places(node).contains("archive zstd"));
+        }
+        assert_eq!(shop.back_up("backups"), BTreeSet::new());
+    }
+
     /// Once the store has flushed the removal of the rows, only its free pages can have the marker.
     #[test]
     #[ignore = "slow"]
     fn free_pages_keep_the_marker_until_the_wipe() {
         let mut shop = Shop::start(&[RELAXED, ("TIDINGS_RETENTION__ARCHIVE_AFTER", "1s")]);
-        shop.publish((0..500).map(marked), "done");
+        shop.publish((0..1_100).map(marked), "done");
         wait_until(PATIENCE, || shop.places("n1").contains("store lz4"));
-        shop.cluster.folder.write("keys", (0..500).map(|it| marked(it) + "\n").collect::<String>());
-        shop.run("erase --keys-from keys --discard-unhandled");
+        shop.cluster
+            .folder
+            .write("keys", (0..1_100).map(|it| marked(it) + "\n").collect::<String>());
+        assert_eq!(shop.run("erase --keys-from keys --discard-unhandled")[0]["keys"], 1_100);
         shop.publish(["latecomer".to_owned()], "done");
         wait_until(PATIENCE, || {
             places(&shop.cluster.file("n1", "data"), "latecomer").contains("store raw")

@@ -210,9 +210,10 @@ impl Shared {
         is_new
     }
 
-    /// An erasure was applied at this wall time. Any error of a handler may quote its events, so all are forgotten.
-    pub(crate) fn forget_error_texts(&self, erased_at_ms: u64) {
-        self.registry.forget_error_texts();
+    /// Forgets the texts that may quote the events of an erasure at this wall time. `is_erased` gets the hash of a key.
+    pub(crate) fn forget_erased(&self, erased_at_ms: u64, is_erased: &dyn Fn(u64) -> bool) {
+        self.observer.erased(is_erased);
+        self.registry.forget_error_texts(is_erased);
         self.instances.forget_error_texts();
         self.bridges.values().for_each(|bridge| bridge.forget_error_text());
         self.backlogs.clear();

@@ -224,7 +224,8 @@ impl Admin {
             let oldest = self.oldest(group).await.unwrap_or_default();
             let info = self.group_info(group, view);
             infos.push(GroupInfo {
-                last_error,
+                // A node without a leader may have missed the erasure of that event.
+                last_error: last_error.filter(|_| view.leader().is_some()),
                 pattern_scope,
                 reason: info.reason.or_else(|| self.retention_warning(group, oldest)),
                 oldest_unsettled_ms: millis(oldest),

@@ -50,8 +50,6 @@ impl Observer for Recorder {
     fn note(&self, note: &Note, clock: &dyn Clock, group_text: &dyn Fn(GroupId) -> String) {
         match note {
             Note::Role { is_leader: false, .. } => lock(&self.deliveries).leadership_lost(),
-            // The entries that a snapshot replaces may have erasures.
-            Note::SnapshotInstalled => self.forget_erased(|_| true),
             Note::Applied(effects) => {
                 effects.iter().for_each(|effect| self.applied(effect, clock, group_text))
             }
@@ -79,6 +77,20 @@ impl Observer for Recorder {
         self.incidents.add(at_ms, kind, group, message);
     }
 
+    fn crashed(&self, at_ms: u64, group: &str, message: &str, key_hashes: &[u64]) {
+        self.incidents.add_quoting(at_ms, IncidentKind::Crash, Some(group), (message, key_hashes));
+    }
+
+    /// The recent attempts stay, because they are shown only with their event.
+    fn erased(&self, is_erased: &dyn Fn(u64) -> bool) {
+        self.incidents.forget_error_texts(is_erased);
+        for record in lock(&self.deliveries).all() {
+            record.cycles.forget(is_erased);
+            record.duplicates.forget(is_erased);
+            record.waiting.forget_error_texts();
+        }
+    }
+
     fn synced(&self, duration: Duration) {
         lock(&self.syncs).add(duration);
     }
@@ -95,9 +107,6 @@ impl Recorder {
                 lock(&self.deliveries).of(group).duplicates.add(topic, event, clock.now())
             }
             Effect::GroupRemoved { group } => self.remove_group(group),
-            Effect::Erased(ref erasure) => {
-                self.forget_erased(|hash| erasure.scope.has_key_hash(hash))
-            }
             Effect::Paused { group, is_paused: true } => {
                 let reason = operator_pause(&group_text(group));
                 let pause = Pause { reason, since_ms: Some(clock.wall_ms()) };
@@ -116,16 +125,6 @@ impl Recorder {
             let labels = OutcomeLabel { group: record.metric_label.clone(), outcome };
             self.metrics.attempts.remove(&labels);
             self.metrics.handler_seconds.remove(&labels);
-        }
-    }
-
-    /// `is_erased` gets the hash of a key. The recent attempts stay, because they are shown only with their event.
-    fn forget_erased(&self, is_erased: impl Fn(u64) -> bool) {
-        self.incidents.forget_error_texts();
-        for record in lock(&self.deliveries).all() {
-            record.cycles.forget(&is_erased);
-            record.duplicates.forget(&is_erased);
-            record.waiting.forget_error_texts();
         }
     }
 

@@ -180,7 +180,7 @@ impl ClusterView {
         Some((&leader.node.name, &leader.bridges))
     }
 
-    fn leader(&self) -> Option<&LocalView> {
+    pub(crate) fn leader(&self) -> Option<&LocalView> {
         self.nodes.iter().find(|view| view.leads())
     }
 

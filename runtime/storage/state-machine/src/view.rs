@@ -217,6 +217,11 @@ impl StateMachine {
         self.groups.get(&group).map(|it| (&it.name, it.subscriptions.keys().copied()))
     }
 
+    /// The topics that a group no longer reads. Its state and its dead letters may still have their data.
+    pub fn left_topics(&self, group: GroupId) -> impl Iterator<Item = TopicId> {
+        self.groups.get(&group).into_iter().flat_map(|it| it.left_topics.keys().copied())
+    }
+
     /// Whether a process is a member of a group, or was removed from it. `None` if there is no such group.
     pub fn has_joined(&self, group: GroupId, process: NodeId) -> Option<bool> {
         let group = self.groups.get(&group)?;

@@ -334,7 +334,7 @@ impl PubSubActor {
                 Output::Note(note) => {
                     if matches!(note, Note::SnapshotInstalled) {
                         let replica = state.process.replica().expect("it has the snapshot");
-                        self.shared.read_names(replica.state());
+                        self.shared.note_snapshot(replica.state());
                     }
                     if let (Note::Applied(effects), Some(replica)) =
                         (&note, state.process.replica())

@@ -387,7 +387,7 @@ impl SupervisorActor {
         };
         let child = children.get_mut(idx).expect("supervision knows only these children");
         let was_requested = supervision.is_ending(idx);
-        let ChildExit { exit_reason, culprit } =
+        let ChildExit { exit_reason, culprit, key_hashes } =
             child.on_exit(has_crashed, reason, now, &self.context.pubsub);
         supervision.ended(idx, exit_reason, now, actions);
         let (group, child, is_gone) = (&state.name, child.name(), supervision.is_gone(idx));
@@ -405,7 +405,7 @@ impl SupervisorActor {
         } else if has_crashed {
             warn!(%group, child, event_id, attempt, reason, is_gone, "child crashed");
             let message = format!("{group}: {child} crashed: {reason}");
-            self.note_incident(state, IncidentKind::Crash, message);
+            self.context.shared.note_crash(group.as_str(), message, &key_hashes);
         } else {
             info!(%group, child, is_gone, "child finished");
         }
@@ -413,7 +413,7 @@ impl SupervisorActor {
             status.state = if is_gone { ChildState::Stopped } else { ChildState::Restarting };
             status.since = now;
             if has_crashed && !was_requested {
-                status.last_reason = Some(reason.to_owned());
+                (status.last_reason, status.crashed_keys) = (Some(reason.to_owned()), key_hashes);
             }
         });
     }
@@ -486,6 +486,7 @@ fn new_status(child: &Child) -> ChildStatus {
         since: Duration::ZERO,
         n_restarts: 0,
         last_reason: None,
+        crashed_keys: Vec::new(),
         inbox: None,
     }
 }

@@ -91,6 +91,7 @@ impl ClientWorker {
             since: instance.now(),
             n_restarts: 0,
             last_reason: None,
+            crashed_keys: Vec::new(),
             inbox: Some(Arc::clone(&inbox)),
         };
         notify(pubsub, ToPubSub::WorkerUp { group, worker, inbox });

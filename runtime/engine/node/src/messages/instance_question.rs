@@ -86,12 +86,8 @@ impl InstanceReport {
     /// Removes the texts that may quote an erased event.
     pub(crate) fn forget_error_texts(&mut self) {
         self.last_error = None;
-        for service in self.services.values_mut() {
-            let has_started = service.state != "starting";
-            let of_types = service.undecodable.iter_mut().map(|it| &mut it.last_error);
-            for text in of_types.chain(service.reason.as_mut().filter(|_| has_started)) {
-                *text = ERASED_TEXT.to_owned();
-            }
+        for failures in self.services.values_mut().flat_map(|service| &mut service.undecodable) {
+            failures.last_error = ERASED_TEXT.to_owned();
         }
     }
 }

@@ -118,7 +118,7 @@ impl WorkerInbox {
         now: Duration,
         fail: impl Fn(&Delivery, FailureClass) -> DeliveryResult,
     ) -> ReturnedWork {
-        let mut culprit = None;
+        let (mut culprit, mut key_hashes) = (None, Vec::new());
         let report = self.shared.vacate(|batches, has_timed_out| {
             let class = match has_timed_out {
                 true => FailureClass::Timeout,
@@ -126,11 +126,12 @@ impl WorkerInbox {
             };
             let fail = |delivery: &Delivery| {
                 culprit.get_or_insert_with(|| delivery.clone());
+                key_hashes.push(delivery.event.key_hash);
                 fail(delivery, class)
             };
             batches.crash(fail, now)
         });
-        ReturnedWork { culprit, report }
+        ReturnedWork { culprit, key_hashes, report }
     }
 }
 
@@ -138,6 +139,8 @@ impl WorkerInbox {
 pub(crate) struct ReturnedWork {
     /// The event whose handler crashed the worker.
     pub(crate) culprit: Option<Delivery>,
+    /// The keys of all events that were running.
+    pub(crate) key_hashes: Vec<u64>,
     pub(crate) report: Option<BatchReport>,
 }
 

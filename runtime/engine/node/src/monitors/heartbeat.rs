@@ -48,7 +48,8 @@ pub(crate) async fn send(
         instance.shared.registry.restart(group, instance.id());
     }
     if let Some(at_ms) = answer.erased_at_ms {
-        instance.shared.forget_error_texts(at_ms);
+        // An instance must not learn the keys of other teams.
+        instance.shared.forget_erased(at_ms, &|_| true);
     }
     Ok(())
 }

@@ -176,10 +176,14 @@ impl BridgeStatus {
         self.is_paused.send_replace(is_paused);
     }
 
-    /// The receiver of an outbound bridge may have quoted an event in its refusal.
+    /// The receiver of an outbound bridge may have quoted an event in its refusal. The next failure brings a text
+    /// back. A paused bridge has no next failure, so it keeps the reason for its pause.
     pub(crate) fn forget_error_text(&self) {
+        let is_paused = *self.is_paused.borrow();
         let info = &mut self.lock().info;
-        if let Some(text) = info.last_error.as_mut().filter(|_| info.direction != "in") {
+        if let Some(text) =
+            info.last_error.as_mut().filter(|_| info.direction != "in" && !is_paused)
+        {
             *text = ERASED_TEXT.to_owned();
         }
     }

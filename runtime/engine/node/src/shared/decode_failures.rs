@@ -18,13 +18,16 @@ const EVENTS_MIN: u64 = 5;
 /// Publishers choose the versions of types, so their number needs a limit.
 const TYPES_MAX: usize = 32;
 
+/// The failures of each type, with the hash of the key of the last one.
+type Types = BTreeMap<String, (UndecodableInfo, u64)>;
+
 /// For each event type, the undecodable events since the last event that was decoded. All workers
 /// of a service share it.
 #[derive(Debug, Default)]
 pub(crate) struct DecodeFailures {
     /// Whether `types` has an entry, so that a healthy service takes no lock for each event.
     has_any: AtomicBool,
-    types: RwLock<BTreeMap<String, UndecodableInfo>>,
+    types: RwLock<Types>,
 }
 
 impl DecodeFailures {
@@ -32,7 +35,7 @@ impl DecodeFailures {
     pub(crate) fn record(&self, event: &Event, result: &DeliveryResult, clock: &dyn Clock) {
         match result {
             DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message } => {
-                self.change(|types| add(types, event.kind(), message, clock.wall_ms()));
+                self.change(|types| add(types, event, message, clock.wall_ms()));
             }
             _ if !self.has_any.load(Ordering::Relaxed) => {}
             DeliveryResult::NotStarted | DeliveryResult::Ignored | DeliveryResult::Reacted(_) => {}
@@ -48,16 +51,23 @@ impl DecodeFailures {
     /// The types with enough undecodable events in a row that the fault is probably in the service.
     pub(crate) fn list(&self) -> Vec<UndecodableInfo> {
         let types = self.types.read().unwrap_or_else(PoisonError::into_inner);
-        types.values().filter(|failures| EVENTS_MIN <= failures.events).cloned().collect()
+        types
+            .values()
+            .map(|(failures, _)| failures)
+            .filter(|it| EVENTS_MIN <= it.events)
+            .cloned()
+            .collect()
     }
 
-    pub(crate) fn forget_error_texts(&self) {
+    pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
         self.change(|types| {
-            types.values_mut().for_each(|it| it.last_error = ERASED_TEXT.to_owned())
+            for (failures, _) in types.values_mut().filter(|(_, key_hash)| is_erased(*key_hash)) {
+                failures.last_error = ERASED_TEXT.to_owned();
+            }
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut BTreeMap<String, UndecodableInfo>)) {
+    fn change(&self, change: impl FnOnce(&mut Types)) {
         // A panic cannot leave the map half-changed, so a poisoned lock is safe to use.
         let mut types = self.types.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut types);
@@ -65,17 +75,18 @@ impl DecodeFailures {
     }
 }
 
-fn add(types: &mut BTreeMap<String, UndecodableInfo>, kind: &str, error: &str, wall_ms: u64) {
+fn add(types: &mut Types, event: &Event, error: &str, wall_ms: u64) {
+    let kind = event.kind();
     if types.len() == TYPES_MAX && !types.contains_key(kind) {
-        let rarest = types.values().min_by_key(|failures| failures.events);
-        let rarest = rarest.map(|failures| failures.kind.clone());
+        let rarest = types.values().min_by_key(|(failures, _)| failures.events);
+        let rarest = rarest.map(|(failures, _)| failures.kind.clone());
         types.remove(&rarest.unwrap_or_default());
     }
-    let failures = types.entry(kind.to_owned()).or_insert_with(|| UndecodableInfo {
-        kind: kind.to_owned(),
-        since: time_text(wall_ms),
-        ..UndecodableInfo::default()
+    let (failures, key_hash) = types.entry(kind.to_owned()).or_insert_with(|| {
+        let (kind, since) = (kind.to_owned(), time_text(wall_ms));
+        (UndecodableInfo { kind, since, ..UndecodableInfo::default() }, 0)
     });
     failures.events += 1;
+    *key_hash = event.key_hash;
     cut_message(error).clone_into(&mut failures.last_error);
 }

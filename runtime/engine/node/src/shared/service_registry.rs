@@ -76,6 +76,8 @@ pub(crate) struct ChildStatus {
     pub(crate) n_restarts: u64,
     /// Why it last crashed.
     pub(crate) last_reason: Option<String>,
+    /// The hashes of the keys whose events that reason may quote.
+    pub(crate) crashed_keys: Vec<u64>,
     /// Inbox of a worker.
     pub(crate) inbox: Option<Arc<WorkerInbox>>,
 }
@@ -220,14 +222,18 @@ impl ServiceRegistry {
         self.lock().get(group).map(|it| Arc::clone(&it.decode_failures)).unwrap_or_default()
     }
 
-    /// Replaces the texts of crashes and of decode failures.
-    pub(crate) fn forget_error_texts(&self) {
-        for service in self.lock().values_mut() {
-            service.decode_failures.forget_error_texts();
-            let has_started = service.state != ServiceState::Starting;
-            let of_children = service.children.iter_mut().filter_map(|it| it.last_reason.as_mut());
-            for text in of_children.chain(service.reason.as_mut().filter(|_| has_started)) {
-                *text = ERASED_TEXT.to_owned();
+    /// Replaces the texts of the crashes and decode failures that events of erased keys have caused.
+    pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
+        for ServiceStatus { decode_failures, children, reason, .. } in self.lock().values_mut() {
+            decode_failures.forget_error_texts(is_erased);
+            for child in
+                children.iter_mut().filter(|it| it.crashed_keys.iter().copied().any(is_erased))
+            {
+                let text = child.last_reason.replace(ERASED_TEXT.to_owned()).unwrap_or_default();
+                if let Some(reason) = reason.as_mut().filter(|it| it.ends_with(cut_message(&text)))
+                {
+                    *reason = ERASED_TEXT.to_owned();
+                }
             }
         }
     }

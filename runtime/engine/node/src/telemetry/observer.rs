@@ -22,6 +22,12 @@ pub trait Observer: Debug + Send + Sync {
     /// An incident has happened at this wall time, in milliseconds since 1970.
     fn incident(&self, _at_ms: u64, _kind: IncidentKind, _group: Option<&str>, _message: &str) {}
 
+    /// An incident of the kind [`IncidentKind::Crash`], whose message may quote the events of these keys.
+    fn crashed(&self, _at_ms: u64, _group: &str, _message: &str, _key_hashes: &[u64]) {}
+
+    /// Keys were erased. The function gets the hash of a key.
+    fn erased(&self, _is_erased: &dyn Fn(u64) -> bool) {}
+
     /// One write of the log and its sync have taken this long.
     fn synced(&self, _duration: Duration) {}
 }

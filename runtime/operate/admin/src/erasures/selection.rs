@@ -56,10 +56,9 @@ fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<To
         matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
     })?;
     if request.topics.is_empty() {
-        topics.extend(groups.iter().flat_map(|group| &group.subscriptions).map(|it| it.topic));
+        topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
     } else if request.groups.is_empty() {
-        let reads =
-            |group: &GroupView| group.subscriptions.iter().any(|it| topics.contains(&it.topic));
+        let reads = |group: &GroupView| read_topics(group, state).any(|it| topics.contains(&it));
         groups.extend(state.groups().filter(reads));
     }
     topics.extend(groups.iter().filter_map(|group| timer_topic(group, state)));
@@ -82,6 +81,11 @@ fn select<T>(
 
 fn matches(pattern: &str, name: &str) -> bool {
     pattern == name || TopicPattern::text_includes(pattern, name)
+}
+
+/// The topics that a group reads or has read.
+fn read_topics(group: &GroupView, state: &StateMachine) -> impl Iterator<Item = TopicId> {
+    group.subscriptions.iter().map(|it| it.topic).chain(state.left_topics(group.id))
 }
 
 fn timer_topic(group: &GroupView, state: &StateMachine) -> Option<TopicId> {

@@ -213,8 +213,11 @@ impl Eraser {
 impl Admin {
     /// Applies all erasures so far, which clears the records of this node. Returns whether that has succeeded.
     pub(crate) async fn forget_erased(&self) -> bool {
-        // A node that is down cannot replace its last view.
-        lock(&self.peer_views).values_mut().for_each(|peer| peer.view.node.problems.clear());
+        // The last view of a peer is shown while that peer is slow, and names the keys that wait.
+        for peer in lock(&self.peer_views).values_mut() {
+            (peer.view.backlogs, peer.view.deliveries) = Default::default();
+            peer.view.services.values_mut().for_each(|service| service.undecodable.clear());
+        }
         self.node.catch_up().await.is_ok()
     }
 }

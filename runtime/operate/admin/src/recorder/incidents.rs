@@ -31,10 +31,22 @@ struct Incident {
     kind: IncidentKind,
     group: Option<String>,
     message: String,
+    key_hashes: Vec<u64>,
 }
 
 impl Incidents {
     pub(crate) fn add(&self, at_ms: u64, kind: IncidentKind, group: Option<&str>, message: &str) {
+        self.add_quoting(at_ms, kind, group, (message, &[]));
+    }
+
+    /// The message may quote events of the keys with these hashes.
+    pub(crate) fn add_quoting(
+        &self,
+        at_ms: u64,
+        kind: IncidentKind,
+        group: Option<&str>,
+        (message, key_hashes): (&str, &[u64]),
+    ) {
         let mut ring = lock(&self.ring);
         let mut newest = ring.iter().rev().take_while(|it| at_ms < it.at_ms + REPEAT_AFTER_MS);
         let is_repeated = |it: &Incident| (it.kind, it.group.as_deref()) == (kind, group);
@@ -46,13 +58,13 @@ impl Incidents {
         }
         // A panic can quote a whole payload.
         let (group, message) = (group.map(str::to_owned), cut_message(message).to_owned());
-        ring.push_back(Incident { at_ms, kind, group, message });
+        ring.push_back(Incident { at_ms, kind, group, message, key_hashes: key_hashes.to_vec() });
     }
 
-    /// Replaces the texts of panics, which may quote an erased event.
-    pub(crate) fn forget_error_texts(&self) {
-        for Incident { kind, group, message, .. } in lock(&self.ring).iter_mut() {
-            if matches!(kind, IncidentKind::Crash | IncidentKind::ServiceStopped) {
+    /// Replaces the texts of the panics that events of erased keys have caused.
+    pub(crate) fn forget_error_texts(&self, is_erased: &dyn Fn(u64) -> bool) {
+        for Incident { group, message, key_hashes, .. } in lock(&self.ring).iter_mut() {
+            if key_hashes.iter().copied().any(is_erased) {
                 *message =
                     format!("{} crashed {ERASED_TEXT}", group.as_deref().unwrap_or("a service"));
             }

@@ -6,13 +6,14 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tidings::api::routes::{Erase, ListErasures};
 use tidings::api::{
-    EraseInfo, EraseRequest, ErasureList, ErasureQuery, PendingErasureInfo, Request,
+    EraseInfo, EraseRequest, ErasedCount, ErasureList, ErasureQuery, PendingErasureInfo, Request,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_command::progress;
+use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tokio::time::{Instant, sleep};
 
 use crate::command::confirmation::{can_ask, confirm};
@@ -30,7 +31,7 @@ const NAMED_MAX: usize = 10;
 /// Without --topic and --group, the keys are erased everywhere.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// A key to erase; repeat it for up to 1,000 keys
+    /// A key to erase; can be repeated
     #[arg(long = "key", value_name = "KEY", required_unless_present_any = ["keys_from", "pending"])]
     keys: Vec<String>,
     /// A file with one key in each line, which keeps the keys out of the history of your shell
@@ -67,10 +68,13 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     let Args { mut keys, topics, groups, discard_unhandled, dry_run, wait: wipe_now, .. } = args;
     if let Some(path) = args.keys_from {
-        let text = std::fs::read_to_string(&path);
-        let text = text.map_err(|error| CliError::File { path, reason: error.to_string() })?;
-        keys.extend(text.lines().filter(|line| !line.is_empty()).map(str::to_owned));
+        let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
+        keys.extend(
+            text.and_then(|it| keys_in(&it)).map_err(|reason| CliError::File { path, reason })?,
+        );
     }
+    keys.sort_unstable();
+    keys.dedup();
     let request = EraseRequest {
         keys,
         topics,
@@ -111,8 +115,64 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Repeats the request until it has a result.
+/// An invisible character would make another key, whose erasure succeeds and removes nothing.
+fn keys_in(text: &str) -> Result<Vec<String>, String> {
+    let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
+    let key = |(number, line): (u64, &str)| match line == line.trim() {
+        true => Ok(line.to_owned()),
+        false => {
+            Err(format!("line {number} begins or ends with a blank; give such a key with --key"))
+        }
+    };
+    lines.filter(|(_, line)| !line.is_empty()).map(key).collect()
+}
+
+/// Erases any number of keys in parts. The result has the id of the last part, whose wipe includes the others.
 async fn erase(
+    client: &NodeClient,
+    output: &Output,
+    mut request: EraseRequest,
+) -> Result<EraseInfo, ClientError> {
+    let (mut keys, mut sum) = (std::mem::take(&mut request.keys).into_iter(), EraseInfo::default());
+    loop {
+        let part = EraseRequest {
+            keys: keys.by_ref().take(ERASURE_KEYS_MAX).collect(),
+            ..request.clone()
+        };
+        let result = erase_part(client, output, part).await;
+        if result.is_err() && sum.id.is_some() {
+            output.warn(&format!(
+                "stopped after {}; repeat the command for the rest",
+                count_noun(sum.keys, "key")
+            ));
+        }
+        sum = add(sum, result?);
+        if keys.len() == 0 {
+            return Ok(sum);
+        }
+    }
+}
+
+fn add(mut sum: EraseInfo, part: EraseInfo) -> EraseInfo {
+    for found in part.found {
+        let is_same = |it: &&mut ErasedCount| {
+            (&it.kind, &it.topic, &it.group) == (&found.kind, &found.topic, &found.group)
+        };
+        match sum.found.iter_mut().find(is_same) {
+            Some(known) => known.count += found.count,
+            None => sum.found.push(found),
+        }
+    }
+    EraseInfo {
+        keys: sum.keys + part.keys,
+        searched: sum.searched + part.searched,
+        found: sum.found,
+        ..part
+    }
+}
+
+/// Repeats the request until it has a result.
+async fn erase_part(
     client: &NodeClient,
     output: &Output,
     mut request: EraseRequest,
@@ -242,4 +302,15 @@ fn waiting_for(erasure: &PendingErasureInfo, list: &ErasureList) -> String {
         false => node.clone(),
     };
     erasure.waiting_for.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_from_a_spreadsheet_gives_the_intended_keys() {
+        assert_eq!(keys_in("\u{feff}a\r\n\r\nb c\r\n").unwrap(), ["a", "b c"]);
+        assert!(keys_in("a\nb \n").unwrap_err().starts_with("line 2 "));
+    }
 }

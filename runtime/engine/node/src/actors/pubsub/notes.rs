@@ -30,9 +30,7 @@ impl Shared {
             }
             Note::Applied(effects) => self.handle_effects(effects),
             Note::TopicNamed(topic, name) => self.topics.insert_read_only(name.clone(), *topic),
-            // The entries that a snapshot replaces may have erasures.
-            Note::SnapshotInstalled => self.forget_error_texts(self.clock.wall_ms()),
-            Note::Delivery(_) => {}
+            Note::SnapshotInstalled | Note::Delivery(_) => {}
             &Note::RemovedFromGroup(group) => {
                 self.groups.count_removal(group);
                 warn!(group = self.groups.name_of(group), "removed from the group; rejoining");
@@ -68,10 +66,24 @@ impl Shared {
     }
 
     pub(crate) fn note_incident(&self, kind: IncidentKind, group: Option<&str>, message: String) {
-        if matches!(kind, IncidentKind::Crash | IncidentKind::ServiceStopped) {
+        if kind == IncidentKind::ServiceStopped {
             self.note_error(message.clone());
         }
         self.observer.incident(self.clock.wall_ms(), kind, group, &message);
+    }
+
+    pub(crate) fn note_crash(&self, group: &str, message: String, key_hashes: &[u64]) {
+        self.observer.crashed(self.clock.wall_ms(), group, &message, key_hashes);
+        self.note_error(message);
+    }
+
+    /// A snapshot has no effects. The erasures that this node has missed are pending in its state.
+    pub(crate) fn note_snapshot(&self, state: &StateMachine) {
+        self.read_names(state);
+        if !state.erasures().is_empty() {
+            let is_erased = |hash| state.erasures().iter().any(|it| it.scope.has_key_hash(hash));
+            self.forget_erased(self.clock.wall_ms(), &is_erased);
+        }
     }
 
     /// Counts the attempts in a report of this instance's workers, and keeps the last failure. For nodes, and
@@ -140,7 +152,11 @@ impl Shared {
                 Effect::ShareExceeded(credential, exceeded) if self.leader() == Leader::This => {
                     self.shares.note_refusal(credential.clone(), *exceeded);
                 }
-                Effect::Erased(_) => self.forget_error_texts(self.clock.wall_ms()),
+                Effect::Erased(erasure) => {
+                    self.forget_erased(self.clock.wall_ms(), &|hash| {
+                        erasure.scope.has_key_hash(hash)
+                    });
+                }
                 &Effect::Paused { group, is_paused } => self.paused_by_operator(group, is_paused),
                 Effect::Settled { group, dead: true, range, .. } => {
                     let label = GroupLabel { group: self.groups.name_of(*group) };

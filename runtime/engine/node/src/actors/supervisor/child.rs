@@ -42,6 +42,8 @@ pub(crate) struct ChildExit {
     pub(crate) exit_reason: ExitReason,
     /// The event whose handler crashed the worker.
     pub(crate) culprit: Option<Delivery>,
+    /// The keys of all events that were running.
+    pub(crate) key_hashes: Vec<u64>,
 }
 
 impl Child {
@@ -153,7 +155,7 @@ impl Child {
         self.actor = None;
         let exit_reason = if has_crashed { ExitReason::Crashed } else { ExitReason::Done };
         let ChildKind::Worker(role) = &self.kind else {
-            return ChildExit { exit_reason, culprit: None };
+            return ChildExit { exit_reason, culprit: None, key_hashes: Vec::new() };
         };
         let WorkerRole { group, parts, .. } = &**role;
         let fail = |delivery: &_, class| {
@@ -168,7 +170,7 @@ impl Child {
         notify(pubsub, ToPubSub::Input(Input::Member(worker_down)));
         let exit_reason =
             if returned.culprit.is_some() { ExitReason::OverEvent } else { exit_reason };
-        ChildExit { exit_reason, culprit: returned.culprit }
+        ChildExit { exit_reason, culprit: returned.culprit, key_hashes: returned.key_hashes }
     }
 }
 

@@ -247,6 +247,10 @@ async fn no_node_shows_an_earlier_error_text() {
         };
         cluster.ask_state::<Accounts>(told("ann", [Step::PanicBefore(2)])).await;
         sleep(2.secs()).await;
+        if !is_instance {
+            let of_bob = EraseRequest { keys: vec!["bob".to_owned()], ..of_ann() };
+            erase(cluster.node(cluster.leader().await).admin(), of_bob).await.unwrap();
+        }
         assert!(is_shown().await);
         erase(cluster.node(cluster.leader().await).admin(), of_ann()).await.unwrap();
         assert!(!is_shown().await);
