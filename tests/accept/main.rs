@@ -33,6 +33,7 @@ mod brokers;
 mod clients;
 mod cluster;
 mod commands;
+mod compaction;
 mod compression;
 mod consumers;
 mod dashboard;
