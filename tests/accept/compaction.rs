@@ -21,9 +21,9 @@ mod slow {
             cluster.run(words);
         }
         let publish =
-            |topic, version| eventually(secs(60), || cluster.publish_all(topic, &prices(version)));
+            |topic, version| eventually(secs(60), || cluster.publish_all(topic, prices(version)));
         publish("newest", N_VERSIONS);
-        (1..=N_VERSIONS).for_each(|version| _ = publish("prices", version));
+        (1..=N_VERSIONS).for_each(|version| publish("prices", version));
 
         let bytes = |topic| number(&cluster.run(&format!("topic show {topic}"))["bytes"]);
         wait_until(secs(120), || bytes("prices") <= bytes("newest") * 22 / 10);
