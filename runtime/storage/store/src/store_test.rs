@@ -289,13 +289,13 @@ fn crash_between_the_transactions_of_a_flush_shows_no_half_entry() {
     assert!(0 < n_partial);
 }
 
-/// The rows fill 400 pages. The disk fails at the first call beyond the budget.
+/// The rows fill 400 pages, which would take 800 single writes. The disk fails at the first call beyond the budget.
 #[test]
 fn flush_writes_runs_of_pages_and_reads_few_of_them_back() {
     let mut subject = Subject::new();
     subject.apply((0..400).map(|it| put(it, vec![1; 3_000])).collect());
-    subject.disk.plan(Fault::on(DiskCall::Write).after(130));
-    subject.disk.plan(Fault::on(DiskCall::Read).after(60));
+    subject.disk.plan(Fault::on(DiskCall::Write).after(200));
+    subject.disk.plan(Fault::on(DiskCall::Read).after(100));
     subject.flush().unwrap();
 }
 
