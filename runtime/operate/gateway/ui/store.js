@@ -275,8 +275,13 @@ export const ownTopics = () => state.tick.topics.filter((topic) => !isInternal(t
 
 const N_COLOURS = 12;
 
+let coloured = { tick: null, colours: new Map() };
+
 /** Each topic keeps its colour on all pages. Internal topics are grey. */
 export function colour(name) {
-  const index = ownTopics().findIndex((topic) => topic.name === name);
-  return index < 0 ? 'internal' : `t${index % N_COLOURS}`;
+  if (coloured.tick !== state.tick) {
+    const colours = ownTopics().map((topic, index) => [topic.name, `t${index % N_COLOURS}`]);
+    coloured = { tick: state.tick, colours: new Map(colours) };
+  }
+  return coloured.colours.get(name) ?? 'internal';
 }
