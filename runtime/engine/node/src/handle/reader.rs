@@ -213,6 +213,28 @@ impl EventReader {
         Ok(first.unwrap_or(events.end).clamp(events.start, events.end))
     }
 
+    /// Leaves out the topics whose index shows that they have stored no event within these wall times. One call costs
+    /// much less than a read of each topic.
+    pub async fn active_topics(
+        &self,
+        mut topics: Vec<TopicId>,
+        times: RangeInclusive<u64>,
+    ) -> Result<Vec<TopicId>, ReadError> {
+        let reader = self.shared.storage().reader.clone();
+        let bounds_ms = [*times.start(), times.end().saturating_add(1)];
+        let select = move || {
+            topics.retain(|&topic| {
+                match bounds_ms.map(|ms| reader.first_stored_since(topic, ms)) {
+                    [Ok(first), Ok(end)] => first != end,
+                    // The read of this topic reports the error.
+                    _ => true,
+                }
+            });
+            topics
+        };
+        Ok(self.shared.run_blocking(select).await?)
+    }
+
     /// Whether [`Self::first_stored_since`] can find an event. It reads only memory.
     pub fn has_stored_since(&self, topic: TopicId, since_ms: u64) -> bool {
         self.shared.storage().reader.has_stored_since(topic, since_ms)

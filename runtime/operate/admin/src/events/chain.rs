@@ -219,22 +219,20 @@ impl Admin {
         deadline: Duration,
     ) -> Result<Option<()>, FindError> {
         let ids: BTreeSet<_> = chain.events.iter().map(|it| it.event.id().to_owned()).collect();
-        for &span in spans {
-            for times in times {
-                let add_until_full = |stored: StoredEvent| {
-                    let is_consequence = match cause_and_group(&stored.event) {
-                        Some((cause, _)) => ids.contains(cause),
-                        None => self.has_cause_among(&chain.events, &stored),
-                    };
-                    if !is_consequence {
-                        return None;
-                    }
-                    chain.add(self.reader.topic_text(span.topic), stored).is_none().then_some(())
+        for times in times {
+            let add_until_full = |stored: StoredEvent| {
+                let is_consequence = match cause_and_group(&stored.event) {
+                    Some((cause, _)) => ids.contains(cause),
+                    None => self.has_cause_among(&chain.events, &stored),
                 };
-                let full = self.scan_stored_within(span, times.clone(), deadline, add_until_full);
-                if full.await?.is_some() {
-                    return Ok(None);
+                if !is_consequence {
+                    return None;
                 }
+                chain.add(self.reader.topic_text(stored.topic), stored).is_none().then_some(())
+            };
+            let full = self.scan_stored_within(spans, times.clone(), deadline, add_until_full);
+            if full.await?.is_some() {
+                return Ok(None);
             }
         }
         Ok(Some(()))

@@ -308,19 +308,15 @@ impl Admin {
             name.is_none_or(|name| self.reports.publishers(&Scope::Topic(name)).is_empty())
         });
         let mut n_left = EMITTED_EVENTS_MAX;
-        for span in spans {
-            let add = |stored: StoredEvent| {
-                let (_, group) =
-                    cause_and_group(&stored.event).filter(|it| it.0 == cause.event.id())?;
-                let info = groups.iter_mut().find(|info| info.group == group)?;
-                info.emitted.push(self.related(&stored, group));
-                n_left -= 1;
-                (n_left == 0).then_some(())
-            };
-            if self.scan_stored_within(span, from_ms..=to_ms, deadline, add).await?.is_some() {
-                break;
-            }
-        }
+        let add = |stored: StoredEvent| {
+            let (_, group) =
+                cause_and_group(&stored.event).filter(|it| it.0 == cause.event.id())?;
+            let info = groups.iter_mut().find(|info| info.group == group)?;
+            info.emitted.push(self.related(&stored, group));
+            n_left -= 1;
+            (n_left == 0).then_some(())
+        };
+        self.scan_stored_within(&spans, from_ms..=to_ms, deadline, add).await?;
         Ok(self.node.now() < deadline)
     }
 

@@ -40,6 +40,8 @@ const HINT_SLACKS_MS: [u64; 2] = [500, 60_000];
 const TURN: Duration = Duration::from_millis(20);
 /// The clock is read once for this many events.
 const EVENTS_PER_CHECK: u64 = 256;
+/// The indexes of this many topics are searched together.
+const TOPICS_PER_CHECK: usize = 128;
 
 /// Which events to find. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -287,12 +289,10 @@ impl Admin {
     ) -> Result<Option<StoredEvent>, ReadError> {
         let Some(time_ms) = id_time_ms(id) else { return Ok(None) };
         for slack_ms in HINT_SLACKS_MS {
-            for &span in spans {
-                let times = time_ms.saturating_sub(slack_ms)..=time_ms + slack_ms;
-                let is_it = |stored: StoredEvent| (stored.event.id() == id).then_some(stored);
-                if let Some(found) = self.scan_stored_within(span, times, deadline, is_it).await? {
-                    return Ok(Some(found));
-                }
+            let times = time_ms.saturating_sub(slack_ms)..=time_ms + slack_ms;
+            let is_it = |stored: StoredEvent| (stored.event.id() == id).then_some(stored);
+            if let Some(found) = self.scan_stored_within(spans, times, deadline, is_it).await? {
+                return Ok(Some(found));
             }
         }
         Ok(None)
@@ -303,13 +303,38 @@ impl Admin {
     /// back.
     pub(crate) async fn scan_stored_within<T>(
         &self,
+        spans: &[Span],
+        times: RangeInclusive<u64>,
+        deadline: Duration,
+        mut each: impl FnMut(StoredEvent) -> Option<T>,
+    ) -> Result<Option<T>, ReadError> {
+        for spans in spans.chunks(TOPICS_PER_CHECK) {
+            if deadline <= self.node.now() {
+                break;
+            }
+            let topics: Vec<_> = spans.iter().map(|span| span.topic).collect();
+            let active = self.reader.active_topics(topics, times.clone()).await?;
+            for &span in spans {
+                if active.contains(&span.topic)
+                    && let Some(found) =
+                        self.scan_span_within(span, times.clone(), deadline, &mut each).await?
+                {
+                    return Ok(Some(found));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    async fn scan_span_within<T>(
+        &self,
         Span { topic, start, end }: Span,
         times: RangeInclusive<u64>,
         deadline: Duration,
         mut each: impl FnMut(StoredEvent) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
         let is_late = || deadline <= self.node.now();
-        if !self.reader.has_stored_since(topic, *times.start()) || is_late() {
+        if is_late() {
             return Ok(None);
         }
         let first = self.reader.first_stored_since(topic, start..end, *times.start()).await?;
