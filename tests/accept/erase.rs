@@ -23,7 +23,7 @@ const REQUEST: &str = r#"publish customers {"customer":"Zq7Marker-2","address":"
 /// The commands that show data of customers.
 const READS: [&str; 8] = [
     "tail customers --from start --no-follow",
-    "tail letters --from start --no-follow",
+    "tail parcels --from start --no-follow",
     "dead export customers",
     "scheduled ls --limit 1000",
     "state ls customers",
@@ -59,8 +59,8 @@ impl Shop {
         eventually(PATIENCE, || self.cluster.publish_all("customers", &events));
     }
 
-    /// Gives the marked customers and `n_others` events, state, timers and scheduled events, and some of them a dead
-    /// letter and a reply.
+    /// Gives the marked customers and `n_others` events, state, timers and scheduled events, and some of them a
+    /// dead letter and a reply.
     fn fill(&mut self, n_others: u64) {
         let others = || (0..n_others / 2).map(|number| format!("customer-{number}"));
         self.publish(others().chain([marked(1), marked(2)]).chain(others()), "done");

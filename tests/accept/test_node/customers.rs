@@ -12,7 +12,7 @@ struct Moved {
 }
 
 #[derive(Event, Serialize, Deserialize, Clone)]
-#[event(topic = "letters", type = "letter.sent.v1", key = customer)]
+#[event(topic = "parcels", type = "parcel.sent.v1", key = customer)]
 struct Sent {
     customer: String,
     address: String,
@@ -45,9 +45,9 @@ impl Customers {
         cx.reply(&address);
         cx.set_timer("now", 0.secs());
         cx.set_timer("later", 600.mins());
-        let letter = Sent { customer, address };
-        cx.emit(letter.clone());
-        cx.emit_in(600.mins(), letter);
+        let parcel = Sent { customer, address };
+        cx.emit(parcel.clone());
+        cx.emit_in(600.mins(), parcel);
         Ok(())
     }
 

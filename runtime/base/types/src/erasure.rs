@@ -2,13 +2,10 @@
 //!
 //! A key can itself be personal data, so an erasure has only its digest.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::id::TopicId;
-use crate::key::key_hash;
+pub use crate::layout::erasure_scope::{ErasureScope, KeyDigest};
 use crate::layout::records::Event;
 use crate::offset::LogIndex;
 
@@ -16,29 +13,8 @@ use crate::offset::LogIndex;
 pub const ERASURE_KEYS_MAX: usize = 1_000;
 /// The room of all pending erasures in the replicated state: about 19,000 erasures of one key, or 97,000 keys.
 pub const ALL_ERASURES_BYTES_MAX: usize = 3 << 19;
-/// Replaces the error texts in memory of which nobody knows whether they quote an erased event.
+/// Replaces the error texts in memory that may quote an erased event.
 pub const ERASED_TEXT: &str = "(text removed by an erasure; see the log lines)";
-
-/// The numbers and lengths of an encoded erasure, rounded up.
-const FIXED_BYTES: usize = 64;
-/// Digests are persisted, so it must never change.
-const CHECK_SEED: u64 = 0x9e37_79b9_7f4a_7c15;
-
-/// Identifies a key by 128 bits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct KeyDigest {
-    /// The [`key_hash`] that each event of the key contains.
-    pub hash: u64,
-    check: u64,
-}
-
-/// The keys and the topics of an erasure.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ErasureScope {
-    pub keys: BTreeSet<KeyDigest>,
-    /// `None` for all topics.
-    pub topics: Option<BTreeSet<TopicId>>,
-}
 
 /// An erasure whose bytes some node may still have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,36 +29,6 @@ pub struct Erasure {
     pub ts_ms: u64,
     /// Whether the nodes wipe their files at once.
     pub is_urgent: bool,
-}
-
-impl KeyDigest {
-    pub fn of(key: &[u8]) -> Self {
-        Self { hash: key_hash(key, ""), check: xxh3_64_with_seed(key, CHECK_SEED) }
-    }
-}
-
-impl ErasureScope {
-    pub fn has_topic(&self, topic: TopicId) -> bool {
-        self.topics.as_ref().is_none_or(|topics| topics.contains(&topic))
-    }
-
-    /// Whether one of the keys has this [`key_hash`].
-    pub fn has_key_hash(&self, hash: u64) -> bool {
-        self.keys.range(KeyDigest { hash, check: 0 }..).next().is_some_and(|it| it.hash == hash)
-    }
-
-    /// Whether an event of this topic has one of the keys. An event without a key never has.
-    pub fn contains(&self, topic: TopicId, event: &Event) -> bool {
-        self.has_key_hash(event.key_hash)
-            && self.has_topic(topic)
-            && self.keys.contains(&KeyDigest::of(event.key()))
-    }
-
-    /// The bytes that its erasure takes of [`ALL_ERASURES_BYTES_MAX`].
-    pub fn n_bytes(&self) -> usize {
-        let n_topics = self.topics.as_ref().map_or(0, BTreeSet::len);
-        FIXED_BYTES + self.keys.len() * size_of::<KeyDigest>() + n_topics * size_of::<TopicId>()
-    }
 }
 
 impl Erasure {

@@ -34,6 +34,8 @@ pub mod key_transactions;
 
 pub mod scheduled;
 
+pub(crate) mod erasure_scope;
+
 pub mod command;
 
 pub mod entry;

@@ -14,7 +14,7 @@ use tidings_node::handle::reader::EventReader;
 use tidings_node::handle::reports::{NodeReport, Reports};
 use tidings_types::id::NodeId;
 
-use crate::erasures::jobs::Jobs;
+use crate::erasure_jobs::Jobs;
 use crate::history::History;
 use crate::metrics::Metrics;
 use crate::problems::log::ProblemLog;

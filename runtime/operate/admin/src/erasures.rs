@@ -13,6 +13,6 @@ mod rows;
 
 mod steps;
 
-pub(crate) mod jobs;
+mod jobs;
 
 mod pending;

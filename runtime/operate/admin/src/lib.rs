@@ -30,6 +30,7 @@ mod topics;
 // The parts that these methods share.
 mod backlog;
 mod copies;
+mod erasure_jobs;
 mod history;
 mod lock;
 mod metrics;

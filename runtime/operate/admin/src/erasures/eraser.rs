@@ -27,11 +27,11 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Eraser {
     pub(super) admin: Arc<Admin>,
     /// Its keys are different.
-    pub(super) request: EraseRequest,
+    pub(super) request: Arc<EraseRequest>,
     pub(super) scope: ErasureScope,
     pub(super) tally: Mutex<Tally>,
     term: Term,
-    n_searched: AtomicU64,
+    pub(super) n_searched: Arc<AtomicU64>,
 }
 
 impl Eraser {
@@ -42,11 +42,11 @@ impl Eraser {
         let scope = scope_of(&request, &state, admin.node.topic_store())?;
         Ok(Self {
             admin,
-            request,
+            request: Arc::new(request),
             scope,
             tally: Mutex::default(),
             term,
-            n_searched: AtomicU64::new(0),
+            n_searched: Arc::default(),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Runs erasures as tasks of the leader, so that a long search outlasts the deadline of a request.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tidings_api::{EraseInfo, EraseRequest};
@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
+use crate::erasure_jobs::Job;
 use crate::erasures::eraser::Eraser;
 use crate::error::{EraseError, FindError};
 use crate::lock::lock;
@@ -20,21 +21,6 @@ const JOBS_MAX: usize = 32;
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// A dry run ends, and a result is dropped, if nobody has asked for it in this time.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
-
-/// The jobs whose results nobody has fetched, by their cursors.
-#[derive(Default)]
-pub(crate) struct Jobs {
-    open: BTreeMap<String, Job>,
-    n_started: u64,
-}
-
-#[derive(Clone)]
-struct Job {
-    eraser: Arc<Eraser>,
-    result: watch::Receiver<Option<Result<EraseInfo, EraseError>>>,
-    /// Monotonic time of the last request.
-    asked_at: Duration,
-}
 
 impl Admin {
     /// Erases keys, or counts their data. Only the leader can do this. If the result has a cursor, the work goes on:
@@ -49,12 +35,12 @@ impl Admin {
         request.keys.sort_unstable();
         request.keys.dedup();
         let known = request.cursor.take().and_then(|cursor| self.resume_job(cursor, &request));
-        let (cursor, Job { eraser, mut result, .. }) = match known {
+        let (cursor, Job { request, n_searched, mut result, .. }) = match known {
             Some(known) => known,
             None => self.start_job(Eraser::new(Arc::clone(self), request).await?)?,
         };
         let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
-            let (searched, dry_run) = (eraser.n_searched(), eraser.request.dry_run);
+            let (searched, dry_run) = (n_searched.load(Ordering::Relaxed), request.dry_run);
             return Ok(EraseInfo {
                 cursor: Some(cursor),
                 searched,
@@ -68,7 +54,7 @@ impl Admin {
 
     fn resume_job(&self, cursor: String, request: &EraseRequest) -> Option<(String, Job)> {
         let mut jobs = lock(&self.erasure_jobs);
-        let job = jobs.open.get_mut(&cursor).filter(|job| job.eraser.request == *request)?;
+        let job = jobs.open.get_mut(&cursor).filter(|job| *job.request == *request)?;
         job.asked_at = self.node.now();
         Some((cursor, job.clone()))
     }
@@ -81,7 +67,8 @@ impl Admin {
         jobs.n_started += 1;
         let cursor = format!("{}-{}-{}", self.node.id(), self.node.wall_ms(), jobs.n_started);
         let (eraser, (sender, result)) = (Arc::new(eraser), watch::channel(None));
-        let job = Job { eraser: Arc::clone(&eraser), result, asked_at: self.node.now() };
+        let (request, n_searched) = (Arc::clone(&eraser.request), Arc::clone(&eraser.n_searched));
+        let job = Job { request, n_searched, result, asked_at: self.node.now() };
         jobs.open.insert(cursor.clone(), job.clone());
         let (admin, own) = (Arc::clone(self), cursor.clone());
         self.node.core().spawn(async move {

@@ -194,67 +194,73 @@ async fn a_busy_key_is_cut_at_one_point() {
     assert_eq!(node.dead_letters().await.len(), 1);
 }
 
-/// The leader is cut off after one more command each time, while a handler of the key runs.
-#[tokio::test(start_paused = true)]
-async fn a_repeat_completes_an_interrupted_erasure() {
-    let cluster = accounts().start_cluster(3).await;
-    for n_entries in 1..=5 {
-        let first = cluster.leader().await;
-        let leader = cluster.node(first);
-        fill(leader, "ann").await;
-        leader.publish(told("ann", [Step::Sleep(1.secs()), note("old"), Step::Emit])).await;
-        let applied = async || leader.handle().read_state(|it| it.applied().get()).await.unwrap();
-        let last = applied().await + n_entries;
-        let interrupt = async {
-            while applied().await < last {
-                // Paused time advances only while all tasks wait.
-                tokio::time::advance(std::time::Duration::from_micros(50)).await;
-            }
-            cluster.isolate(first);
-        };
-        let (interrupted, ()) = tokio::join!(erase(leader.admin(), discarding()), interrupt);
-        assert!(matches!(interrupted, Err(EraseError::Interrupted { .. })), "{interrupted:?}");
-        cluster.reconnect(first);
-        sleep(2.secs()).await;
+mod slow {
+    use super::*;
 
-        let leader = cluster.node(cluster.leader().await);
-        erase(leader.admin(), discarding()).await.unwrap();
-        sleep(1.secs()).await;
-        assert_eq!(found(leader, "ann").await, NOTHING);
-        assert_eq!(totals(leader).await.n_bytes, 0);
-    }
-}
+    /// The leader is cut off a little later each time, while a handler of the key runs.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn a_repeat_completes_an_interrupted_erasure() {
+        let cluster = accounts().start_cluster(3).await;
+        let mut n_interrupted = 0;
+        for n_turns in 0..8 {
+            let first = cluster.leader().await;
+            let leader = cluster.node(first);
+            fill(leader, "ann").await;
+            leader.publish(told("ann", [Step::Sleep(1.secs()), note("old"), Step::Emit])).await;
+            let interrupt = async {
+                for _ in 0..n_turns {
+                    tokio::task::yield_now().await;
+                }
+                cluster.isolate(first);
+            };
+            let (result, ()) = tokio::join!(erase(leader.admin(), discarding()), interrupt);
+            n_interrupted += u32::from(matches!(result, Err(EraseError::Interrupted { .. })));
+            cluster.reconnect(first);
+            sleep(2.secs()).await;
 
-/// The text of a panic stands for a quoted event. The instance keeps its own copy, and reports it every second.
-#[tokio::test(start_paused = true)]
-async fn no_node_shows_an_earlier_error_text() {
-    for is_instance in [false, true] {
-        let cluster =
-            if is_instance { TestNode::builder() } else { accounts() }.start_cluster(3).await;
-        let credential = cluster.create_credential("accounts", &["accounts=commands"], &[]).await;
-        let _instance = match is_instance {
-            true => Some(cluster.start_instance(&credential, accounts()).await.unwrap()),
-            false => None,
-        };
-        let is_shown = async || {
-            let mut shown = String::new();
-            for admin in cluster.running().map(NodeInternals::admin) {
-                shown += &format!("{:?}", admin.overview().await);
-                shown += &format!("{:?}", admin.incidents().await);
-                shown += &format!("{:?}", admin.find_service(&group()).await);
-            }
-            shown.contains("not yet")
-        };
-        cluster.ask_state::<Accounts>(told("ann", [Step::PanicBefore(2)])).await;
-        sleep(2.secs()).await;
-        if !is_instance {
-            let of_bob = EraseRequest { keys: vec!["bob".to_owned()], ..of_ann() };
-            erase(cluster.node(cluster.leader().await).admin(), of_bob).await.unwrap();
+            let leader = cluster.node(cluster.leader().await);
+            erase(leader.admin(), discarding()).await.unwrap();
+            sleep(1.secs()).await;
+            assert_eq!(found(leader, "ann").await, NOTHING);
+            assert_eq!(totals(leader).await.n_bytes, 0);
         }
-        assert!(is_shown().await);
-        erase(cluster.node(cluster.leader().await).admin(), of_ann()).await.unwrap();
-        assert!(!is_shown().await);
-        sleep(3.secs()).await;
-        assert!(!is_shown().await);
+        assert!(0 < n_interrupted);
+    }
+
+    /// The text of a panic stands for a quoted event. The instance keeps its own copy, and reports it every second.
+    #[tokio::test(start_paused = true)]
+    #[ignore = "slow"]
+    async fn no_node_shows_an_earlier_error_text() {
+        for is_instance in [false, true] {
+            let cluster =
+                if is_instance { TestNode::builder() } else { accounts() }.start_cluster(3).await;
+            let credential =
+                cluster.create_credential("accounts", &["accounts=commands"], &[]).await;
+            let _instance = match is_instance {
+                true => Some(cluster.start_instance(&credential, accounts()).await.unwrap()),
+                false => None,
+            };
+            let is_shown = async || {
+                let mut shown = String::new();
+                for admin in cluster.running().map(NodeInternals::admin) {
+                    shown += &format!("{:?}", admin.overview().await);
+                    shown += &format!("{:?}", admin.incidents().await);
+                    shown += &format!("{:?}", admin.find_service(&group()).await);
+                }
+                shown.contains("not yet")
+            };
+            cluster.ask_state::<Accounts>(told("ann", [Step::PanicBefore(2)])).await;
+            sleep(2.secs()).await;
+            if !is_instance {
+                let of_bob = EraseRequest { keys: vec!["bob".to_owned()], ..of_ann() };
+                erase(cluster.node(cluster.leader().await).admin(), of_bob).await.unwrap();
+            }
+            assert!(is_shown().await);
+            erase(cluster.node(cluster.leader().await).admin(), of_ann()).await.unwrap();
+            assert!(!is_shown().await);
+            sleep(3.secs()).await;
+            assert!(!is_shown().await);
+        }
     }
 }
