@@ -24,6 +24,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::name::TopicName;
 use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::retention::{Retention, TopicRetention};
+use tidings_types::seam::{Rng, SplitMix};
 
 use crate::{
     BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Source, Survivor,
@@ -218,6 +219,8 @@ impl Source for Node {
 }
 
 fn section(id: &str, is_scheduled: bool) -> Bytes {
+    // Random payloads keep their size in a backup.
+    let mut rng = SplitMix::new(id.bytes().fold(0, |seed, byte| seed << 8 | u64::from(byte)));
     let mut records = RecordsBuilder::with_capacity(0);
     records.push(&NewEvent {
         id,
@@ -225,7 +228,7 @@ fn section(id: &str, is_scheduled: bool) -> Bytes {
         key: id.as_bytes(),
         time_ms: u64::MAX,
         headers: b"",
-        payload: &[7; 500],
+        payload: &[(); 500].map(|()| rng.next_u64() as u8),
     });
     if is_scheduled {
         records.mark_scheduled();

@@ -30,7 +30,7 @@ impl Summary {
             state.groups().partition(|it| it.name.owner().is_some());
         Self {
             topics: state.topics().count() as u64,
-            events: state.topics().map(|topic| topic.end.since(topic.start)).sum(),
+            events: state.topics().map(|topic| topic.n_events).sum(),
             bytes: state.topics().map(|topic| topic.n_bytes).sum(),
             groups: groups.len() as u64,
             broadcast_groups: broadcast.len() as u64,

@@ -11,8 +11,7 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{AckRange, Acks};
 use tidings_types::offset::Offset;
 
-use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
-use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal};
 use crate::dispatcher::step::StepContext;
 
 /// The ranges in one section.

@@ -33,8 +33,8 @@ use tidings_types::limits::{GROUP_ROWS_BYTES_MAX, KEY_BYTES_MAX, SECTION_BYTES_M
 use tidings_types::offset::GroupEpoch;
 
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::outcome_queue::{LOST_PAUSE_MS, OutcomeQueue};
-use crate::dispatcher::pending_proposals::{PendingProposal, Proposed};
+use crate::dispatcher::outcome_queue::OutcomeQueue;
+use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal, Proposed};
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::state_room::StateRoom;
 use crate::dispatcher::step::StepContext;

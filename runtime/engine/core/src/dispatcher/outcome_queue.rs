@@ -18,11 +18,11 @@ use tidings_types::layout::acks::{
 use tidings_types::layout::command::{DeadLetter, DeadReason};
 use tidings_types::layout::records::{emitted_bytes, single_event};
 use tidings_types::layout::transaction::Transaction;
-use tidings_types::limits::{OUTCOMES_DELAY_MAX, SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use tidings_types::limits::{SECTION_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::pending_proposals::{
-    PendingDeadLetter, PendingFailure, PendingOutcomes, PendingTransaction,
+    LOST_PAUSE_MS, PendingDeadLetter, PendingFailure, PendingOutcomes, PendingTransaction,
 };
 use crate::dispatcher::scheduler::Scheduler;
 use crate::dispatcher::step::StepContext;
@@ -37,8 +37,6 @@ const TRANSACTIONS_IN_FLIGHT_MAX: usize = 1_024;
 const TRANSACTION_BYTES_IN_FLIGHT_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 /// Maximum number of proposed dead letters of one group. While the quota is used up it is 1.
 const DEAD_LETTERS_IN_FLIGHT_MAX: usize = 64;
-/// Pause after a lost proposal.
-pub(super) const LOST_PAUSE_MS: u64 = OUTCOMES_DELAY_MAX.as_millis() as u64;
 /// Pause after a dead letter that was refused or had no effect.
 const DEAD_LETTER_PAUSE_MS: u64 = 1_000;
 

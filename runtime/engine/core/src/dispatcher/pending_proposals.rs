@@ -7,10 +7,13 @@ use tidings_types::id::{GroupId, Token, TopicId};
 use tidings_types::layout::acks::{Acks, FailedAttempt};
 use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::transaction::Transaction;
+use tidings_types::limits::OUTCOMES_DELAY_MAX;
 use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::dispatcher::tracked_events::TrackedId;
 
+/// Pause after a lost proposal.
+pub(super) const LOST_PAUSE_MS: u64 = OUTCOMES_DELAY_MAX.as_millis() as u64;
 /// Marks the tokens of the dispatcher's proposals. The producer's tokens have the bit above it.
 const PROPOSAL_BIT: u64 = 1 << 62;
 

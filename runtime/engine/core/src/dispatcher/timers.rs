@@ -19,8 +19,7 @@ use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::TIMER_STEP_BYTES;
 use tidings_types::timer::FiredTimer;
 
-use crate::dispatcher::outcome_queue::LOST_PAUSE_MS;
-use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::pending_proposals::{LOST_PAUSE_MS, PendingProposal};
 use crate::dispatcher::step::StepContext;
 use crate::dispatcher::store_reader::StoreReader;
 use crate::held_keys::HeldKeys;
