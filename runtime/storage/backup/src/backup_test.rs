@@ -141,7 +141,8 @@ impl Node {
 
     fn purge(&mut self) {
         self.command(Command::Checkpoint);
-        self.command(Command::Purge { index: self.replica.state().applied() });
+        let index = self.replica.state().checkpoints().last().unwrap();
+        self.command(Command::Purge { index });
     }
 
     /// The offsets and ids of all retained events, and all rows.
