@@ -20,7 +20,7 @@ use crate::message::Message;
 use crate::session::{BadMessage, ToLeader};
 use crate::worker_batches::{DeliveryResult, StateChange};
 
-/// The mailbox counts the compressed size of a message, so events that are larger than this multiple are not kept.
+/// A waiting message counts with its compressed size, so events that are larger than this multiple are not kept.
 const KEPT_RATIO_MAX: usize = 4;
 
 /// A message of an instance, with the results of its screening.
