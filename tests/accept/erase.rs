@@ -18,7 +18,7 @@ const PATIENCE: Duration = secs(120);
 /// All keys, ids, headers and payloads of the erased customers have it.
 const MARKER: &str = "Zq7Marker";
 const ERASE: &str = "erase --key Zq7Marker-1 --key Zq7Marker-2";
-const REQUEST: &str = r#"publish customers {"customer":"Zq7Marker-2","address":"Zq7Marker-Lane","ending":"done"}
+const REQUEST: &str = r#"publish customers {"customer":"Zq7Marker-2","address":"Zq7Marker-Road","ending":"done"}
     --type customer.moved.v1 --key Zq7Marker-2 --reply-from customers"#;
 /// The commands that show data of customers.
 const READS: [&str; 8] = [
