@@ -217,8 +217,8 @@ fn damaged_index_file_is_rebuilt() {
     assert_eq!(disk.bytes(&newest).unwrap(), whole);
 
     // Part b is only read on demand. The reader must report the damage, and the next start rebuild
-    // the file.
-    disk.put(&newest, whole.len() as u64 - 9, &[0xEE]);
+    // the file. This byte is among the sections of the first topic.
+    assert!(disk.flip(&newest, 8 * 400));
     let (_, log, _) = Model::resume(&disk);
     let reader = log.reader();
     let topic = TopicId::new(1);

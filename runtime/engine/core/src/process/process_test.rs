@@ -147,6 +147,10 @@ impl Node {
         let permit = ByteGate::new(1 << 20).try_acquire(1).unwrap();
         self.batches.of(TOPIC).push_all(&vec![event; n_events], &[], permit, self.now);
         self.step(Input::BatchReady(TOPIC));
+        let idx = self.outputs.iter().position(|it| matches!(it, Output::Compress(_)));
+        if let Some(Output::Compress(job)) = idx.and_then(|idx| self.outputs.remove(idx)) {
+            self.step(Input::Compressed(job.run()));
+        }
     }
 
     fn delivered(&mut self) -> Vec<(BatchId, usize)> {
