@@ -226,7 +226,8 @@ mod tests {
         let (first, max_bytes) = (LogIndex::new(7), 9);
         let events = Read::Events { topic: TopicId::new(3), from: Offset::new(5), max_bytes };
         let since = Read::StoredSince { topic: TopicId::new(3), since_ms: 5 };
-        let name = "0003-000000000005-000000000009-7-64-00000000000000ab.events".parse().unwrap();
+        let name =
+            "0003-000000000005-000000000009-7-4-c8-64-00000000000000ab.events".parse().unwrap();
         let retained = Read::Retained { topic: TopicId::new(3), end: Offset::new(5) };
         for read in [
             events,

@@ -371,7 +371,9 @@ impl World {
             std::mem::take(self.dispatcher.outbox());
         for Proposal { kind, may_wait, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");
-            assert_eq!(*may_wait, *kind == SectionKind::Acks);
+            // The acks of gaps are urgent, because delivery waits for them.
+            let has_gaps = || self.log.values().flatten().any(Block::is_gap);
+            assert!(*may_wait == (*kind == SectionKind::Acks) || (!may_wait && has_gaps()));
         }
         assert!(reads.iter().all(|read| 0 < read.max_bytes));
         self.proposals.extend(proposals);
