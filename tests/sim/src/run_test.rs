@@ -32,10 +32,3 @@ fn tenant_limit_counts_the_events_of_a_draining_member() {
     let stats = run_all(3, 410_192_291..410_192_292);
     assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
 }
-
-/// A lone node restarts with a torn write while it promotes two learners, whose logs are longer.
-#[test]
-fn cluster_elects_a_leader_after_a_tail_cut_during_its_growth() {
-    let stats = run_all(1, 410_441_209..410_441_210);
-    assert!(stats.tail_cuts > 0 && stats.leaderships > 1, "{stats:?}");
-}

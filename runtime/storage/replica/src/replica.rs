@@ -149,7 +149,6 @@ impl Replica {
     }
 
     /// Takes one input, and appends the resulting actions to `out`, in order.
-    #[expect(clippy::too_many_lines, reason = "one arm for each input")]
     pub fn step(&mut self, now: StepTime, input: Input, out: &mut Vec<Output>) {
         if self.damage.is_some() {
             return self.refuse(input, out);

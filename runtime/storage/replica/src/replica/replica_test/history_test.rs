@@ -148,6 +148,29 @@ fn lone_node_continues_after_a_cut() {
     assert_eq!((world.leader(), world.replica(0).awaited()), (Some(0), None));
 }
 
+/// The learners have the longer logs, but do not know that they were promoted, and so cannot campaign.
+#[test]
+fn lone_node_leads_after_a_cut_while_it_promotes_learners() {
+    let mut world = World::new(1, 3, &[1]);
+    world.run_for(50 * MS);
+    for node in [2, 3] {
+        assert_eq!(change(&mut world, 900, &[(MembershipStep::Learner, node)]), Some(true));
+    }
+    let change = MembershipChange::new([1, 2].map(|idx| (MembershipStep::Voter, id(idx))).into());
+    world.step(0, Input::ChangeMembership { token: Token::new(901), change });
+    world.step(0, Input::Propose(vec![create_topic(Token::new(1))]));
+    let running = world.nodes[0].running.as_mut().unwrap();
+    running.writer.write(std::mem::take(&mut running.jobs)).unwrap();
+    crash_with_flipped_bit(&mut world, 0);
+    world.run_for(50 * MS);
+    world.start(0);
+    let last = |idx| world.replica(idx).status().last_index;
+    assert!(world.replica(0).awaited().is_some() && last(0) < last(1).max(last(2)));
+    world.run_for(5_000 * MS);
+    assert!(world.leader().is_some());
+    check(&world, &[0, 1, 2]);
+}
+
 /// Two nodes are restored from copies of a stopped cluster, elect a leader, and store `n_new`
 /// batches. The third node has `n_old` batches that they lack, possibly of the same term.
 fn forked_world(seed: u64, n_old: usize, n_new: usize) -> (World, usize) {
