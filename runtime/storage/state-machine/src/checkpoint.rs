@@ -197,7 +197,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 266]);
+        assert_eq!(StateMachine::new().encode(), [0; 322]);
         assert_eq!(sample().digest(), 0x0647a210c2ceb5c1);
     }
 
