@@ -158,7 +158,8 @@ fn a_trace_is_sampled_completely_or_not_at_all() {
     const N_USERS: usize = 30;
     let collector = Collector::start("http");
     let mut command = demo();
-    command.envs(collector.variables.clone());
+    // The handler's own span has this level.
+    command.args(["--log-level", "info"]).envs(collector.variables.clone());
     command
         .env("OTEL_TRACES_SAMPLER", "parentbased_traceidratio")
         .env("OTEL_TRACES_SAMPLER_ARG", "0.5");
