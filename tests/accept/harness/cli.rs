@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
+use std::sync::LazyLock;
 
 use serde_json::Value;
 
@@ -162,7 +163,8 @@ pub(crate) trait Cli {
 
     /// Publishes events of one megabyte each to the topic `t`.
     fn publish_megabytes(&self, n: usize) -> Result<(), String> {
-        let event = format!(r#"{{"type":"a.v1","data":"{}"}}"#, super::noise(1_000_000));
+        static DATA: LazyLock<String> = LazyLock::new(|| super::noise(1_000_000));
+        let event = format!(r#"{{"type":"a.v1","data":"{}"}}"#, *DATA);
         self.publish_all("t", std::iter::repeat_n(&event, n))
     }
 
