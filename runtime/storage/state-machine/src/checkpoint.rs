@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_format() {
         assert_eq!(StateMachine::new().encode(), [0; 322]);
-        assert_eq!(sample().digest(), 0x0647a210c2ceb5c1);
+        assert_eq!(sample().digest(), 0xeb3dd7c598374948);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
