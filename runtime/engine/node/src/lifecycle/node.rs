@@ -320,9 +320,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     if let Some(clock) = test_clock {
         handle.shared.test_clock.get_or_init(|| clock);
     }
-    threads.monitor(Arc::clone(&handle.shared.shortages));
-    threads.pubsub().spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
-    threads.core().spawn(scrub(handle.clone(), options.scrub_interval));
+    start_monitors(&handle, &threads, options.scrub_interval);
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
     let port = port.map(|(address, listener)| {
         handle.shared.instances_address.get_or_init(|| address);
@@ -330,6 +328,13 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     });
     let role = Role::Node { writer, links, port };
     Ok(RunningNode { handle, actors, role, drain_timeout, threads })
+}
+
+/// Starts the tasks that watch over the resources, the threads and the files of a real node.
+fn start_monitors(handle: &NodeHandle, threads: &NodeThreads, scrub_interval: Duration) {
+    threads.monitor(Arc::clone(&handle.shared.shortages));
+    threads.pubsub().spawn(hand_over_while_stuck(handle.clone(), threads.core().clone()));
+    threads.core().spawn(scrub(handle.clone(), scrub_interval));
 }
 
 /// Starts the log thread, which tells the PubSub actor of each finished write.
