@@ -116,6 +116,10 @@ fn split_publisher(encoded: &[u8]) -> Option<(&str, &[u8])> {
 
 /// Splits encoded headers into all that precedes their pairs, and their pairs.
 fn split_prefix(encoded: &[u8]) -> (&[u8], &[u8]) {
+    // The second byte of each mark has all bits set, and most events have no mark.
+    if encoded.get(1) != Some(&u8::MAX) {
+        return encoded.split_at(0);
+    }
     match split_publisher(encoded) {
         Some((_, pairs)) => encoded.split_at(encoded.len() - pairs.len()),
         None => split_address(encoded),
@@ -232,7 +236,9 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>, Malformed> {
 pub fn find<'a>(encoded: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let (_, mut bytes) = split_prefix(encoded);
     let mut pairs = std::iter::from_fn(|| take_pair(&mut bytes));
-    pairs.find(|pair| pair.0.eq_ignore_ascii_case(name.as_bytes())).map(|pair| pair.1)
+    let name = name.as_bytes();
+    // The exact comparison is much faster, and usually enough.
+    pairs.find(|pair| pair.0 == name || pair.0.eq_ignore_ascii_case(name)).map(|pair| pair.1)
 }
 
 fn take_pair<'a>(bytes: &mut &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {

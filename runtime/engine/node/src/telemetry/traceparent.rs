@@ -10,19 +10,20 @@ use tidings_types::layout::headers;
 pub(super) const TRACEPARENT: &str = "traceparent";
 pub(super) const TRACESTATE: &str = "tracestate";
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
+/// A one in each byte. Eight digits are converted at once, as the bytes of one number.
+const ONES: u64 = 0x0101_0101_0101_0101;
 /// Two lengths, the name and the value.
 const HEADER_BYTES: usize = 4 + TRACEPARENT.len() + 55;
 
-/// `None` for an invalid value and for other versions, which are left to the propagator.
+/// `None` for an invalid value and for other versions and flags, which are left to the propagator.
 pub(super) fn parse(value: &[u8]) -> Option<SpanContext> {
     let (trace, rest) = value.strip_prefix(b"00-")?.split_first_chunk::<32>()?;
     let (span, rest) = rest.strip_prefix(b"-")?.split_first_chunk::<16>()?;
-    let [flags] = from_hex::<2, 1>(rest.strip_prefix(b"-")?.try_into().ok()?)?;
+    let &[b'-', b'0', flags @ b'0'..=b'3'] = rest else { return None };
     let context = SpanContext::new(
-        TraceId::from_bytes(from_hex(trace)?),
-        SpanId::from_bytes(from_hex(span)?),
-        TraceFlags::new(flags) & TraceFlags::SAMPLED,
+        TraceId::from(from_hex(trace)?),
+        SpanId::from(from_hex(span)? as u64),
+        TraceFlags::new(flags - b'0') & TraceFlags::SAMPLED,
         true,
         TraceState::NONE,
     );
@@ -40,22 +41,32 @@ pub(super) fn append_unsampled(encoded: &[u8], trace: TraceId, span: SpanId) -> 
     extended
 }
 
-/// It has no branch for each digit, because a processor cannot predict the digits of a random id.
-fn from_hex<const N_DIGITS: usize, const N: usize>(digits: &[u8; N_DIGITS]) -> Option<[u8; N]> {
-    let is_digit = |digit: u8| (digit.wrapping_sub(b'0') < 10) | (digit.wrapping_sub(b'a') < 6);
-    let value_of = |digit: u8| (digit & 0xf) + 9 * (digit >> 6);
-    let mut bytes = [0; N];
-    for (byte, &[high, low]) in bytes.iter_mut().zip(digits.as_chunks().0) {
-        *byte = value_of(high) << 4 | value_of(low);
-    }
-    digits.iter().fold(true, |is_valid, &digit| is_valid & is_digit(digit)).then_some(bytes)
+/// Reads 16 or 32 digits.
+fn from_hex(digits: &[u8]) -> Option<u128> {
+    digits.as_chunks::<8>().0.iter().try_fold(0_u128, |number, &digits| {
+        let digits = u64::from_be_bytes(digits);
+        let nibbles = ((digits & (0xf * ONES)) + 9 * ((digits >> 6) & ONES)) & (0xf * ONES);
+        let bytes = (nibbles | (nibbles >> 4)) & 0x00ff_00ff_00ff_00ff;
+        let halves = (bytes | (bytes >> 8)) & 0x0000_ffff_0000_ffff;
+        let word = (halves | (halves >> 16)) & 0xffff_ffff;
+        // Any other character comes back as a digit, and so differs.
+        (digits_of(nibbles) == digits).then_some((number << 32) | u128::from(word))
+    })
 }
 
-fn write_hex(bytes: &[u8], digits: &mut [u8]) {
-    let digit_of = |value: u8| *DIGITS.get(usize::from(value)).expect("it has four bits");
-    for (byte, pair) in bytes.iter().zip(digits.as_chunks_mut().0) {
-        *pair = [digit_of(byte >> 4), digit_of(byte & 0xf)];
+fn write_hex(id: &[u8], digits: &mut [u8]) {
+    for (&word, digits) in id.as_chunks::<4>().0.iter().zip(digits.as_chunks_mut::<8>().0) {
+        let word = u64::from(u32::from_be_bytes(word));
+        let halves = (word | (word << 16)) & 0x0000_ffff_0000_ffff;
+        let bytes = (halves | (halves << 8)) & 0x00ff_00ff_00ff_00ff;
+        *digits = digits_of((bytes | (bytes << 4)) & (0xf * ONES)).to_be_bytes();
     }
+}
+
+/// Turns each byte, which is below 16, into its digit.
+fn digits_of(nibbles: u64) -> u64 {
+    let above_nine = ((nibbles + 6 * ONES) >> 4) & ONES;
+    nibbles + u64::from(b'0') * ONES + u64::from(b'a' - b'9' - 1) * above_nine
 }
 
 #[cfg(test)]

@@ -59,7 +59,8 @@ impl EarlySampler for StandardSampler {
     fn begin_unsampled_trace(&self) -> Option<(TraceId, SpanId)> {
         let trace = ChosenIds.new_trace_id();
         if self.drops(None, trace) {
-            return Some((trace, ChosenIds.new_span_id()));
+            // The span repeats a half of the trace id, so that the header is compressed faster and better.
+            return Some((trace, SpanId::from(u128::from_be_bytes(trace.to_bytes()) as u64)));
         }
         CHOSEN.set(Some(trace));
         None
