@@ -217,14 +217,27 @@ def latency(build: Build) -> Figures:
 
 
 def rows(build: Build) -> Figures:
+    def change_rows(n_changes: int) -> None:
+        # The events come first, because an older build refuses them while its store is behind.
+        cluster.request("POST", "/v1/groups/g0/pause", "{}")
+        run_load(cluster.client("publish", f"{N_ROWS}:{n_changes}"), [])
+        cluster.connection.close()
+        cluster.request("POST", "/v1/groups/g0/resume", "{}")
+        cluster.wait_until_settled()
+        # The last flushes belong to these changes.
+        wait_until(is_resting)
+        cluster.connection.close()
+
+    def is_resting() -> bool:
+        before_us = cluster.cpu_us()
+        time.sleep(1)
+        return cluster.cpu_us() - before_us < 50_000
+
     with Cluster(build) as cluster:
-        service = cluster.client("keep-orders", N_ROWS + N_CHANGES)
-        run_load(cluster.client("publish", f"{N_ROWS}:{N_ROWS}"), [])
-        cluster.wait_until_settled()
-        publisher = cluster.client("publish", f"{N_ROWS}:{N_CHANGES}")
+        cluster.client("keep-orders", N_ROWS + N_CHANGES)
+        change_rows(N_ROWS)
         cpu_us = cluster.cpu_us()
-        run_load(publisher, [service])
-        cluster.wait_until_settled()
+        change_rows(N_CHANGES)
         yield f"µs for a change among {N_ROWS:,} rows", (cluster.cpu_us() - cpu_us) / N_CHANGES
 
 
