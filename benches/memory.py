@@ -21,6 +21,7 @@ from pathlib import Path
 
 ROUNDS_PER_SECOND = 2
 ORDERS_PER_ROUND = 70
+LEASES_PER_ROUND_MAX = 4
 N_CUSTOMERS = 5_000
 SLOPE_MIB_PER_MINUTE_MAX = 0.2
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -64,7 +65,11 @@ class Load:
         orders = [order() for _ in range(ORDERS_PER_ROUND)]
         self.post("/v1/topics/orders/events", *orders, node=node)
         self.n_published += len(orders)
-        self.consume()
+        # On a busy machine, a lease has only some of the waiting events.
+        for _ in range(LEASES_PER_ROUND_MAX):
+            self.consume()
+            if self.n_published - self.n_handled < ORDERS_PER_ROUND:
+                break
         if number % 4 == 0:
             self.post("/v1/topics/invoices/events", order() | {"deliver_at": "30s"}, node=node)
         if number % 31 == 0:
