@@ -146,15 +146,8 @@ impl RecordsBuilder {
     /// Completes the header. Producer and sequence are only known now, when the batch is sent.
     pub fn finish(mut self, topic: TopicId, producer: ProducerId, sequence: Sequence) -> Bytes {
         let crc = crc32c::crc32c(self.bytes.get(RECORDS_HEADER_BYTES..).unwrap_or_default());
-        let (mut header, _) = self.bytes.split_at_mut(RECORDS_HEADER_BYTES);
-        header.put_u32_le(topic.get());
-        header.put_u32_le(self.n_events);
-        header.put_slice(&producer.get());
-        header.put_u64_le(sequence.get());
-        header.put_u8(CODEC_NONE);
-        header.put_u8(self.flags);
-        header.put_u16_le(0);
-        header.put_u32_le(crc);
+        let header = encode_header(topic, self.n_events, (producer, sequence), self.flags, crc);
+        self.bytes.split_at_mut(RECORDS_HEADER_BYTES).0.copy_from_slice(&header);
         self.bytes.freeze()
     }
 
@@ -171,6 +164,25 @@ impl RecordsBuilder {
         *compressed.get_mut(CODEC_AT).expect("it begins with the header") = CODEC_LZ4;
         compressed.into()
     }
+}
+
+/// The header of an uncompressed section.
+fn encode_header(
+    topic: TopicId,
+    n_events: u32,
+    (producer, sequence): (ProducerId, Sequence),
+    flags: u8,
+    crc: u32,
+) -> [u8; RECORDS_HEADER_BYTES] {
+    let mut header = [0; RECORDS_HEADER_BYTES];
+    let mut rest = header.as_mut_slice();
+    rest.put_u32_le(topic.get());
+    rest.put_u32_le(n_events);
+    rest.put_slice(&producer.get());
+    rest.put_u64_le(sequence.get());
+    rest.put_slice(&[CODEC_NONE, flags, 0, 0]);
+    rest.put_u32_le(crc);
+    header
 }
 
 /// [`Records::n_bytes`] of an encoded section, without parsing it. A malformed section counts with its length.
@@ -277,15 +289,13 @@ impl Records {
 
     /// The header of the uncompressed section.
     fn header(&self) -> [u8; RECORDS_HEADER_BYTES] {
-        let mut header = [0; RECORDS_HEADER_BYTES];
-        let mut rest = header.as_mut_slice();
-        rest.put_u32_le(self.topic.get());
-        rest.put_u32_le(self.n_events);
-        rest.put_slice(&self.producer.get());
-        rest.put_u64_le(self.sequence.get());
-        rest.put_slice(&[CODEC_NONE, self.flags, 0, 0]);
-        rest.put_u32_le(self.crc);
-        header
+        encode_header(
+            self.topic,
+            self.n_events,
+            (self.producer, self.sequence),
+            self.flags,
+            self.crc,
+        )
     }
 
     pub const fn is_compressed(&self) -> bool {
