@@ -10,7 +10,6 @@
 //! Compaction and erasures [rewrite](Archive::rewrite) files. The new file is durable before the old file is removed,
 //! and their names tell which one is newer. So a crash needs no repair.
 
-use std::io;
 use std::ops::Range;
 
 use tidings_types::id::TopicId;
@@ -23,7 +22,7 @@ use crate::archive_index::{self, DIR, TopicStarts};
 use crate::archive_name::ArchiveName;
 use crate::block::Block;
 use crate::damage::Read;
-use crate::error::ReadError;
+use crate::error::{ReadError, path_failed};
 use crate::maintenance::check_free_space;
 use crate::reader::Reader;
 use crate::small_file;
@@ -186,10 +185,10 @@ impl Archive {
     pub(crate) fn load(&self, name: ArchiveName) -> Result<Vec<Block>, ReadError> {
         let damaged = |why: &str| ReadError::DamagedArchive { name, why: why.to_owned() };
         self.reader.checked(Read::ArchiveFile { name }, || {
-            let file_name = archive_index::file_name(self.reader.cluster(), name);
-            let read = small_file::read(self.reader.disk(), &format!("{DIR}/{file_name}"));
+            let path = archive_index::path(self.reader.cluster(), name);
+            let read = small_file::read(self.reader.disk(), &path);
             let bytes = read
-                .map_err(failed("reading", &file_name))?
+                .map_err(path_failed("reading", &path))?
                 .ok_or_else(|| damaged("it is missing"))?;
             match ArchiveFile::parse(bytes.into()) {
                 Ok((file, blocks)) if file.name() == name => Ok(blocks),
@@ -242,7 +241,7 @@ impl Archive {
         let written = check_free_space(disk, name.n_bytes)
             .and_then(|()| disk.make_dir(DIR))
             .and_then(|()| small_file::replace(disk, DIR, &file_name, &[file.bytes()]));
-        written.map_err(failed("writing", &file_name))?;
+        written.map_err(path_failed("writing", &format!("{DIR}/{file_name}")))?;
         self.reader.shared.events().archive.add(name);
         Ok(())
     }
@@ -254,20 +253,15 @@ impl Archive {
             return Ok(());
         }
         // A process can die between the rename of a file and its sync. The successors must be durable first.
-        let sync = || self.reader.disk().sync_dir(DIR).map_err(failed("syncing", ""));
+        let sync = || self.reader.disk().sync_dir(DIR).map_err(path_failed("syncing", DIR));
         sync()?;
         for name in &obsolete {
-            let file_name = archive_index::file_name(self.reader.cluster(), name);
-            let removed = small_file::remove(self.reader.disk(), &format!("{DIR}/{file_name}"));
-            removed.map_err(failed("removing", &file_name))?;
+            let path = archive_index::path(self.reader.cluster(), name);
+            let removed = small_file::remove(self.reader.disk(), &path);
+            removed.map_err(path_failed("removing", &path))?;
         }
         sync()?;
         self.reader.shared.events().archive.obsolete.retain(|name| !obsolete.contains(name));
         Ok(())
     }
-}
-
-fn failed(what: &str, name: &str) -> impl FnOnce(io::Error) -> ReadError + use<> {
-    let what = format!("{what} {DIR}/{name}");
-    move |source| ReadError::Io { what, source }
 }

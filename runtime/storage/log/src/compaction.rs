@@ -19,11 +19,11 @@ use tidings_types::codec;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
 use tidings_types::offset::Offset;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use crate::archive::Archive;
 use crate::disk::Disk;
-use crate::error::ReadError;
+use crate::error::{ReadError, path_failed};
 use crate::small_file;
 
 /// Has the ends of the clean parts, and is located next to IDENTITY. Without it, everything counts as dirty.
@@ -152,13 +152,10 @@ fn digest(event: &Event) -> [u8; 16] {
 }
 
 fn load(disk: &dyn Disk) -> Option<CleanEnds> {
-    let bytes = small_file::read(disk, FILE).ok()??;
-    let (hash, encoded) = bytes.split_first_chunk()?;
-    codec::decode(encoded).ok().filter(|_| u64::from_le_bytes(*hash) == xxh3_64(encoded))
+    codec::decode(&small_file::read_checked(disk, FILE).ok()??).ok()
 }
 
 fn save(disk: &dyn Disk, clean_ends: &CleanEnds) -> Result<(), ReadError> {
-    let encoded = codec::encode(clean_ends);
-    small_file::replace(disk, "", FILE, &[&xxh3_64(&encoded).to_le_bytes(), &encoded])
-        .map_err(|source| ReadError::Io { what: format!("writing {FILE}"), source })
+    small_file::replace_checked(disk, FILE, &codec::encode(clean_ends))
+        .map_err(path_failed("writing", FILE))
 }

@@ -137,6 +137,19 @@ pub enum ReadError {
     Io { what: String, source: io::Error },
 }
 
+/// Describes a failed operation on a file or a directory.
+pub(crate) fn path_failed(what: &str, path: &str) -> impl FnOnce(io::Error) -> ReadError {
+    move |source| ReadError::Io { what: format!("{what} {path}"), source }
+}
+
+/// Describes a failed operation on a part of a segment.
+pub(crate) fn segment_failed(
+    what: &'static str,
+    number: u64,
+) -> impl FnOnce(io::Error) -> ReadError {
+    move |source| ReadError::Io { what: format!("{what} of segment {number}"), source }
+}
+
 impl ReadError {
     /// Whether the caller may retry.
     pub const fn retry(&self) -> RetryClass {

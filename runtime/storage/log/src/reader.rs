@@ -12,7 +12,7 @@ use crate::archive_index;
 use crate::archive_name::ArchiveName;
 use crate::archive_set::ArchiveSet;
 use crate::block::{Block, DiskSpace, TailRead};
-use crate::error::ReadError;
+use crate::error::{ReadError, segment_failed};
 use crate::event_index::{EventIndex, EventLocation};
 use crate::index_file;
 use crate::section_index::{SectionLocation, first_stored_since, sections_from};
@@ -24,10 +24,6 @@ use crate::shared::Shared;
 #[derive(Clone)]
 pub struct Reader {
     pub(crate) shared: Arc<Shared>,
-}
-
-pub(crate) fn failed(what: &'static str, number: u64) -> impl FnOnce(io::Error) -> ReadError {
-    move |source| ReadError::Io { what: format!("{what} of segment {number}"), source }
 }
 
 impl Reader {
@@ -240,7 +236,7 @@ impl Reader {
         read: io::Result<Option<T>>,
     ) -> Result<T, ReadError> {
         let segment = segment.number;
-        read.map_err(failed("reading the index", segment))?.ok_or_else(|| {
+        read.map_err(segment_failed("reading the index", segment))?.ok_or_else(|| {
             // If the file cannot be removed, the node stays damaged, and says so.
             let _ = self.disk().remove(&index_file::path(segment));
             ReadError::DamagedIndex { segment, why: "it is missing, or its crc does not match" }
@@ -260,7 +256,7 @@ impl Reader {
             return Ok(Vec::new());
         };
         let file = self.shared.disk.open(&segment::path(segment.number));
-        let file = file.map_err(failed("opening the file", segment.number))?;
+        let file = file.map_err(segment_failed("opening the file", segment.number))?;
         read_blocks((&segment, &*file), topic, sections)
     }
 

@@ -14,7 +14,7 @@ use tidings_types::layout::records::Records;
 
 use crate::block::Block;
 use crate::disk::File;
-use crate::error::ReadError;
+use crate::error::{ReadError, segment_failed};
 use crate::section_index::SectionLocation;
 use crate::segment::Segment;
 
@@ -52,10 +52,9 @@ pub(crate) fn read_blocks(
 /// The result is shorter if the file ends within the range.
 fn read(segment: &Segment, file: &dyn File, range: Range<u64>) -> Result<Bytes, ReadError> {
     let mut bytes = vec![0; range.end.min(segment.size).saturating_sub(range.start) as usize];
-    let n_read = file.read_at(&mut bytes, range.start).map_err(|source| ReadError::Io {
-        what: format!("reading the file of segment {}", segment.number),
-        source,
-    })?;
+    let n_read = file
+        .read_at(&mut bytes, range.start)
+        .map_err(segment_failed("reading the file", segment.number))?;
     bytes.truncate(n_read);
     Ok(bytes.into())
 }

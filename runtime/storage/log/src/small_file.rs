@@ -49,3 +49,35 @@ pub fn replace(disk: &dyn Disk, dir: &str, name: &str, parts: &[&[u8]]) -> io::R
     disk.rename(&fresh, &path)?;
     disk.sync_dir(dir)
 }
+
+/// Replaces a file next to IDENTITY with these bytes, followed by their crc32c.
+pub(crate) fn replace_checked(disk: &dyn Disk, name: &str, bytes: &[u8]) -> io::Result<()> {
+    replace(disk, "", name, &[bytes, &crc32c::crc32c(bytes).to_le_bytes()])
+}
+
+/// Reads the bytes of [`replace_checked`]; `None` if the file is missing or damaged.
+pub(crate) fn read_checked(disk: &dyn Disk, name: &str) -> io::Result<Option<Vec<u8>>> {
+    Ok(read(disk, name)?.and_then(|file| {
+        let (bytes, crc) = file.split_last_chunk::<4>()?;
+        (crc32c::crc32c(bytes) == u32::from_le_bytes(*crc)).then(|| bytes.to_vec())
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::MemoryDisk;
+
+    #[test]
+    fn checked_file_with_any_flipped_bit_counts_as_missing() {
+        let disk = MemoryDisk::new();
+        assert_eq!(read_checked(&disk, "FILE").unwrap(), None);
+        replace_checked(&disk, "FILE", b"abc").unwrap();
+        for bit in 0..8 * 7 {
+            assert!(disk.flip("FILE", bit));
+            assert_eq!(read_checked(&disk, "FILE").unwrap(), None);
+            disk.flip("FILE", bit);
+        }
+        assert_eq!(read_checked(&disk, "FILE").unwrap().unwrap(), b"abc");
+    }
+}

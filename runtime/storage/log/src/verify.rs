@@ -9,9 +9,9 @@ use crate::archive_file::ArchiveFile;
 use crate::archive_index;
 use crate::archive_name::ArchiveName;
 use crate::checkpoint::{self, Origin};
-use crate::error::ReadError;
+use crate::error::{ReadError, segment_failed};
 use crate::frames::SCAN_STEP_BYTES;
-use crate::reader::{Reader, failed};
+use crate::reader::Reader;
 use crate::segment::{HeaderRead, Segment};
 use crate::segment_head::SegmentHead;
 use crate::small_file;
@@ -29,8 +29,8 @@ impl Reader {
         let mut frames = self.frames(&segment, SCAN_STEP_BYTES)?;
         if from == segment.first_frame() {
             frames.file().drop_cache();
-            let header =
-                Segment::read(&**frames.file()).map_err(failed("reading the header", number))?;
+            let header = Segment::read(&**frames.file())
+                .map_err(segment_failed("reading the header", number))?;
             if header != HeaderRead::Intact(segment) {
                 return Err(damaged(segment.first, "invalid header"));
             }
@@ -40,7 +40,7 @@ impl Reader {
         }
         let mut at = from;
         while at < end.min(from.plus(FRAMES_STEP_BYTES)) {
-            let frame = frames.read(at).map_err(failed("reading the file", number))?;
+            let frame = frames.read(at).map_err(segment_failed("reading the file", number))?;
             at = frame.ok_or(damaged(at, "invalid frame"))?.end();
         }
         Ok((at < end).then_some(at))
@@ -55,7 +55,7 @@ impl Reader {
         let frame = self
             .frames(&next, 0)?
             .read(position)
-            .map_err(failed("reading the file", next.number))?;
+            .map_err(segment_failed("reading the file", next.number))?;
         let head = frame
             .and_then(|it| SegmentHead::parse((it.header.index, it.header.term), it.body).ok());
         let damaged =

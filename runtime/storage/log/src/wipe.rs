@@ -11,7 +11,7 @@ use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::archive_name::ArchiveName;
-use crate::error::ReadError;
+use crate::error::{ReadError, path_failed};
 use crate::key_list::KeyList;
 use crate::reader::Reader;
 use crate::write_job::Rolled;
@@ -30,10 +30,10 @@ impl Reader {
     /// # Errors
     /// If the record cannot be read.
     pub fn read_wiped(&self) -> Result<LogIndex, ReadError> {
-        let bytes = small_file::read(self.disk(), FILE).map_err(failed("reading", FILE))?;
-        let record = bytes.as_deref().and_then(<[u8]>::split_first_chunk::<8>);
-        let intact = record.filter(|(index, crc)| crc32c::crc32c(*index).to_le_bytes() == **crc);
-        Ok(LogIndex::new(intact.map_or(0, |(index, _)| u64::from_le_bytes(*index))))
+        let bytes =
+            small_file::read_checked(self.disk(), FILE).map_err(path_failed("reading", FILE))?;
+        let index = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes).ok());
+        Ok(LogIndex::new(index.map_or(0, u64::from_le_bytes)))
     }
 
     /// Looks at the next archive files, and rewrites the first file that has erased events. `from` is a topic
@@ -80,18 +80,17 @@ impl Reader {
     /// If a file cannot be removed or written.
     pub fn finish_wipe(&self, through: LogIndex, rolled: Rolled) -> Result<bool, ReadError> {
         let disk = self.disk();
-        let names = disk.list(segment::DIR).map_err(failed("listing", segment::DIR))?;
+        let names = disk.list(segment::DIR).map_err(path_failed("listing", segment::DIR))?;
         let mut numbers = names.iter().filter_map(|name| segment::number_of(name));
         if numbers.any(|number| number < rolled.segment) {
             return Ok(false);
         }
-        disk.sync_dir(segment::DIR).map_err(failed("syncing", segment::DIR))?;
+        disk.sync_dir(segment::DIR).map_err(path_failed("syncing", segment::DIR))?;
         // The segments are gone, so the purge is durable, and no start needs an older checkpoint.
-        checkpoint::remove_before(disk, through).map_err(failed("wiping", checkpoint::DIR))?;
-        self.remove_unused_archive_files().map_err(failed("wiping", archive_index::DIR))?;
-        let index = through.get().to_le_bytes();
-        small_file::replace(disk, "", FILE, &[&index, &crc32c::crc32c(&index).to_le_bytes()])
-            .map_err(failed("writing", FILE))?;
+        checkpoint::remove_before(disk, through).map_err(path_failed("wiping", checkpoint::DIR))?;
+        self.remove_unused_archive_files().map_err(path_failed("wiping", archive_index::DIR))?;
+        small_file::replace_checked(disk, FILE, &through.get().to_le_bytes())
+            .map_err(path_failed("writing", FILE))?;
         Ok(true)
     }
 
@@ -110,8 +109,4 @@ impl Reader {
         }
         disk.sync_dir(archive_index::DIR)
     }
-}
-
-fn failed(what: &'static str, path: &'static str) -> impl FnOnce(io::Error) -> ReadError {
-    move |source| ReadError::Io { what: format!("{what} {path}"), source }
 }
