@@ -13,11 +13,11 @@ pub struct EraseRequest {
     pub keys: Vec<String>,
     /// The topics whose events, scheduled events, dead letters and replies are erased: names, or patterns such as
     /// `orders.*`. The default is the topics that the groups read.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub topics: Vec<String>,
+    /// An empty list is refused.
+    pub topics: Option<Vec<String>>,
     /// The groups whose state and timers are erased, also as patterns. The default is the groups that read the topics.
-    #[serde(default, deserialize_with = "null_as_default")]
-    pub groups: Vec<String>,
+    /// An empty list is refused.
+    pub groups: Option<Vec<String>>,
     /// Also erases events that a group has not handled yet. Otherwise such events refuse the erasure.
     #[serde(default, deserialize_with = "null_as_default")]
     pub discard_unhandled: bool,

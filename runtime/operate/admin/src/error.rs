@@ -67,6 +67,10 @@ pub enum EraseError {
     KeyCount { n_keys: usize },
     #[error("a key has 1 to {KEY_BYTES_MAX} bytes, not {n_bytes}")]
     BadKey { n_bytes: usize },
+    #[error(
+        "the list `{field}` is empty; give at least one name, or leave the field out for its default"
+    )]
+    EmptyList { field: &'static str },
     /// `places` says which groups have how many such events.
     #[error("events of the keys are not handled yet: {places}")]
     Unhandled { places: String },

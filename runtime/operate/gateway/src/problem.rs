@@ -308,7 +308,9 @@ impl From<&ForgetError> for Problem {
 impl From<&EraseError> for Problem {
     fn from(error: &EraseError) -> Self {
         let code = match error {
-            EraseError::KeyCount { .. } | EraseError::BadKey { .. } => error_codes::WRONG_SHAPE,
+            EraseError::KeyCount { .. }
+            | EraseError::BadKey { .. }
+            | EraseError::EmptyList { .. } => error_codes::WRONG_SHAPE,
             EraseError::Unhandled { .. } => error_codes::UNHANDLED_EVENTS,
             EraseError::Busy { .. } => error_codes::TOO_MANY_REQUESTS,
             EraseError::Interrupted { .. } => error_codes::ERASURE_INTERRUPTED,

@@ -16,7 +16,7 @@ use tidings_types::name::service_of;
 use crate::error::{EraseError, FindError};
 
 /// # Errors
-/// If the keys are invalid, or a name or a pattern matches nothing.
+/// If the keys are invalid, a list is empty, or a name or a pattern matches nothing.
 pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
@@ -29,7 +29,13 @@ pub(super) fn scope_of(
         return Err(EraseError::BadKey { n_bytes: key.len() });
     }
     let keys = request.keys.iter().map(|key| KeyDigest::of(key.as_bytes())).collect();
-    if request.topics.is_empty() && request.groups.is_empty() {
+    // A list that a program has computed can be empty by mistake, and must not select everything then.
+    for (field, list) in [("topics", &request.topics), ("groups", &request.groups)] {
+        if list.as_ref().is_some_and(Vec::is_empty) {
+            return Err(EraseError::EmptyList { field });
+        }
+    }
+    if request.topics.is_none() && request.groups.is_none() {
         return Ok(ErasureScope { keys, topics: None });
     }
     let mut topics = topics_of(request, state)?;
@@ -48,16 +54,18 @@ pub(super) fn stateful_groups(scope: &ErasureScope, state: &StateMachine) -> Vec
 }
 
 fn topics_of(request: &EraseRequest, state: &StateMachine) -> Result<BTreeSet<TopicId>, FindError> {
-    let topics = select(("topic", &request.topics), state.topics(), |pattern, topic| {
+    let [topic_patterns, group_patterns] =
+        [&request.topics, &request.groups].map(|list| list.as_deref().unwrap_or_default());
+    let topics = select(("topic", topic_patterns), state.topics(), |pattern, topic| {
         matches(pattern, topic.name.shown())
     })?;
     let mut topics: BTreeSet<_> = topics.iter().map(|topic| topic.id).collect();
-    let mut groups = select(("group", &request.groups), state.groups(), |pattern, group| {
+    let mut groups = select(("group", group_patterns), state.groups(), |pattern, group| {
         matches(pattern, group.name.as_str()) || pattern == service_of(group.name.as_str()).0
     })?;
-    if request.topics.is_empty() {
+    if request.topics.is_none() {
         topics.extend(groups.iter().flat_map(|group| read_topics(group, state)));
-    } else if request.groups.is_empty() {
+    } else if request.groups.is_none() {
         let reads = |group: &GroupView| read_topics(group, state).any(|it| topics.contains(&it));
         groups.extend(state.groups().filter(reads));
     }

@@ -77,8 +77,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     keys.dedup();
     let request = EraseRequest {
         keys,
-        topics,
-        groups,
+        topics: (!topics.is_empty()).then_some(topics),
+        groups: (!groups.is_empty()).then_some(groups),
         discard_unhandled,
         wipe_now,
         dry_run,

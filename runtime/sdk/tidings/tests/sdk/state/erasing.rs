@@ -76,24 +76,44 @@ async fn only_the_chosen_key_is_erased_in_the_chosen_places() {
     fill(&node, "ann").await;
     fill(&node, "bob").await;
     assert_eq!(found(&node, "ann").await, FILLED);
-    let misspelled = EraseRequest { topics: vec!["commands".into(), "cuonts".into()], ..of_ann() };
+    let misspelled =
+        EraseRequest { topics: Some(vec!["commands".into(), "cuonts".into()]), ..of_ann() };
     let refused = erase(node.admin(), misspelled).await;
     assert!(matches!(refused, Err(EraseError::Find(FindError::NotFound { .. }))), "{refused:?}");
 
     let erased =
-        erase(node.admin(), EraseRequest { groups: vec!["acc*".into()], ..of_ann() }).await;
+        erase(node.admin(), EraseRequest { groups: Some(vec!["acc*".into()]), ..of_ann() }).await;
     assert_eq!(erased.unwrap().searched, 4, "it reads the rows of both keys, and no settled event");
     assert_eq!(found(&node, "ann").await, ["1 events counts"]);
     assert_eq!((totals(&node).await.n_timers, node.dead_letters().await.len()), (1, 1));
     assert_eq!(node.ask_state::<Accounts>(told("ann", [note("new")])).await, lines(&["new"]));
 
-    erase(node.admin(), EraseRequest { topics: vec!["cou*".into()], ..of_ann() }).await.unwrap();
+    erase(node.admin(), EraseRequest { topics: Some(vec!["cou*".into()]), ..of_ann() })
+        .await
+        .unwrap();
     assert_eq!(found(&node, "ann").await, ["1 events commands", "1 states accounts"]);
-    erase(node.admin(), EraseRequest { topics: vec!["commands".into()], ..of_ann() })
+    erase(node.admin(), EraseRequest { topics: Some(vec!["commands".into()]), ..of_ann() })
         .await
         .unwrap();
     assert_eq!(found(&node, "ann").await, NOTHING);
     assert_eq!(found(&node, "bob").await, FILLED);
+}
+
+/// An empty list must not be taken for a missing list, which selects everything.
+#[tokio::test(start_paused = true)]
+async fn an_empty_list_of_places_is_refused() {
+    let node = accounts().start().await;
+    fill(&node, "ann").await;
+    for (body, field) in [
+        (r#"{"keys": ["ann"], "topics": []}"#, "topics"),
+        (r#"{"keys": ["ann"], "groups": []}"#, "groups"),
+        (r#"{"keys": ["ann"], "topics": [], "groups": ["accounts"]}"#, "topics"),
+        (r#"{"keys": ["ann"], "topics": ["commands"], "groups": []}"#, "groups"),
+    ] {
+        let refused = erase(node.admin(), serde_json::from_str(body).unwrap()).await;
+        assert_eq!(refused.unwrap_err(), EraseError::EmptyList { field });
+    }
+    assert_eq!(found(&node, "ann").await, FILLED);
 }
 
 /// The first unhandled event blocks its key, or is in a handler that ends after the erasure.
