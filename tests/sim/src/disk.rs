@@ -101,7 +101,7 @@ impl File for SimFile {
     fn write_at(&self, parts: &mut [IoSlice<'_>], at: u64) -> io::Result<()> {
         let mut events = Vec::new();
         if self.is_log {
-            parts.iter().for_each(|part| events.extend(payload::events_in_entry(part)));
+            parts.iter().for_each(|part| events.extend(payload::events_in_write(part)));
         }
         self.memory.write_at(parts, at)?;
         lock(&self.unsynced).append(&mut events);
@@ -127,5 +127,61 @@ impl File for SimFile {
 
     fn set_len(&self, n_bytes: u64) -> io::Result<()> {
         self.memory.set_len(n_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::event::NewEvent;
+    use tidings_types::id::{NodeId, ShardId, TopicId};
+    use tidings_types::layout::entry::{EntryBuilder, SectionKind};
+    use tidings_types::layout::frame::{FrameHeader, FrameKind};
+    use tidings_types::layout::records::RecordsBuilder;
+    use tidings_types::offset::{LogIndex, Position, Term};
+
+    use super::*;
+
+    fn compressed_frame(events: [u64; 3]) -> Vec<u8> {
+        let (mut records, mut entry) =
+            (RecordsBuilder::with_capacity(0), EntryBuilder::with_capacity(0));
+        for event in events {
+            let payload = &payload::encode(event, 1, 500);
+            records.push(&NewEvent {
+                id: "0",
+                kind: "t.v1",
+                key: b"k",
+                time_ms: 5,
+                headers: b"",
+                payload,
+            });
+        }
+        entry.push(SectionKind::Records, &records.finish_compressed(TopicId::new(1)));
+        let body = entry.finish(NodeId::new(1), 5, 5);
+        let header = FrameHeader {
+            kind: FrameKind::Entry,
+            flags: 0,
+            shard: ShardId::new(0),
+            term: Term::new(1),
+            index: LogIndex::new(1),
+            durable: Position::new(0),
+            body_bytes: body.len() as u32,
+        };
+        let mut frame = [&header.encode(7, &body)[..], &body[..]].concat();
+        frame.resize(FrameHeader::frame_bytes(body.len()), 0);
+        frame
+    }
+
+    /// A start writes several frames as one part. Their compressed events must count, but only after the sync.
+    #[test]
+    fn compressed_events_of_a_rewritten_tail_become_durable() {
+        let tail = [[1, 2, 3], [4, 5, 6]].map(compressed_frame).concat();
+        assert!(payload::events_in(&tail).count() < 6, "the compression hides events");
+        let disk = SimDisk::new();
+        disk.make_dir("log").unwrap();
+        let file = disk.create("log/0.seg").unwrap();
+        file.write_at(&mut [IoSlice::new(&tail)], 0).unwrap();
+        assert!(disk.take_durable().is_empty());
+        file.sync().unwrap();
+        assert_eq!(disk.take_durable(), [1, 2, 3, 4, 5, 6]);
     }
 }

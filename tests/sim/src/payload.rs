@@ -13,6 +13,7 @@ use bytes::Bytes;
 use memchr::memmem::Finder;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::{EntryData, Section, SectionKind};
+use tidings_types::layout::frame::FrameHeader;
 use tidings_types::layout::key_transactions::KeyTransactions;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::transaction::Transaction;
@@ -88,6 +89,26 @@ pub(crate) fn events_in_entry(bytes: &[u8]) -> Vec<u64> {
         }
     }
     events_in(&uncompressed).collect()
+}
+
+/// The events in one part of a write to the log. The writer gives each entry its own part, but a start writes all
+/// frames of the unsynced tail again as one part.
+pub(crate) fn events_in_write(mut bytes: &[u8]) -> Vec<u64> {
+    let mut events = Vec::new();
+    while let Some((_, body)) = take_frame(&mut bytes) {
+        events.extend(events_in_entry(body));
+    }
+    events.extend(events_in_entry(bytes));
+    events
+}
+
+/// Takes the header and the body of a frame, if the bytes begin with a whole frame.
+pub(crate) fn take_frame<'a>(bytes: &mut &'a [u8]) -> Option<(FrameHeader, &'a [u8])> {
+    let (header, after) = bytes.split_first_chunk()?;
+    let header = FrameHeader::peek(header)?;
+    let body = after.get(..header.body_bytes as usize)?;
+    *bytes = bytes.get(FrameHeader::frame_bytes(body.len())..).unwrap_or_default();
+    Some((header, body))
 }
 
 /// The records sections in a section of an entry; `None` if it is of a kind that has no compressed events.

@@ -1,7 +1,7 @@
 //! Finds the events whose bytes are anywhere on a disk, also compressed, in free pages or in unfinished files.
 
 use tidings_log::{ArchiveFile, Disk, MemoryDisk};
-use tidings_types::layout::frame::{FrameHeader, FrameKind};
+use tidings_types::layout::frame::FrameKind;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
 use tidings_types::offset::LogIndex;
 
@@ -45,10 +45,7 @@ fn in_files(disk: &MemoryDisk) -> Vec<Remains> {
 /// Adds the entries of a segment, and returns the bytes after its last frame.
 fn in_frames<'a>(path: &str, segment: &'a [u8], found: &mut Vec<Remains>) -> &'a [u8] {
     let mut rest = segment.get(SEGMENT_HEADER_BYTES as usize..).unwrap_or_default();
-    while let Some((header, after)) = rest.split_first_chunk()
-        && let Some(header) = FrameHeader::peek(header)
-        && let Some(body) = after.get(..header.body_bytes as usize)
-    {
+    while let Some((header, body)) = payload::take_frame(&mut rest) {
         let entry = Some(header.index);
         let is_reset = header.kind == FrameKind::Reset;
         if is_reset || header.kind == FrameKind::Entry {
@@ -59,7 +56,6 @@ fn in_frames<'a>(path: &str, segment: &'a [u8], found: &mut Vec<Remains>) -> &'a
             let events = payload::events_in_entry(body);
             found.push(Remains { path: path.to_owned(), entry, is_replaced: false, events });
         }
-        rest = rest.get(FrameHeader::frame_bytes(body.len())..).unwrap_or_default();
     }
     rest
 }
