@@ -5,11 +5,15 @@ use std::collections::BTreeMap;
 use tidings_store::WriteBatch;
 use tidings_types::id::NodeId;
 
+/// An entry, the start of a section in its stored bytes, and the start of a run in the uncompressed events of that
+/// section. The sum of both starts is not unique, because it can lie beyond a compressed section.
+type RunPlace = (u64, u32, u32);
+
 /// The entries that the first replica applied, to compare the other replicas with them.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
-    /// Node and hash, by entry and position in it.
-    applied: BTreeMap<(u64, u64), (NodeId, u64)>,
+    /// Node and hash, by the place of a run of events.
+    applied: BTreeMap<RunPlace, (NodeId, u64)>,
     states: BTreeMap<u64, (NodeId, u64)>,
     /// Node and rows, by the last entry that has written to the store.
     rows: BTreeMap<u64, (NodeId, WriteBatch)>,
@@ -20,10 +24,10 @@ impl Agreement {
     pub(crate) fn applied(
         &mut self,
         node: NodeId,
-        (index, place): (u64, u64),
+        place @ (index, ..): RunPlace,
         hash: u64,
     ) -> Result<(), String> {
-        let (first, known) = *self.applied.entry((index, place)).or_insert((node, hash));
+        let (first, known) = *self.applied.entry(place).or_insert((node, hash));
         if known == hash {
             return Ok(());
         }
@@ -66,11 +70,20 @@ mod tests {
     fn difference_is_found() {
         let mut agreement = Agreement::default();
         let [a, b] = [1, 2].map(NodeId::new);
-        assert_eq!(agreement.applied(a, (3, 0), 7), Ok(()));
-        assert_eq!(agreement.applied(b, (3, 0), 7), Ok(()));
-        assert_eq!(agreement.applied(b, (3, 1), 8), Ok(()));
-        assert!(agreement.applied(b, (3, 0), 8).is_err());
+        assert_eq!(agreement.applied(a, (3, 0, 0), 7), Ok(()));
+        assert_eq!(agreement.applied(b, (3, 0, 0), 7), Ok(()));
+        assert_eq!(agreement.applied(b, (3, 1, 0), 8), Ok(()));
+        assert!(agreement.applied(b, (3, 0, 0), 8).is_err());
         assert_eq!(agreement.state(a, 3, 7), Ok(()));
         assert!(agreement.state(b, 3, 8).is_err());
+    }
+
+    /// A run skips as many uncompressed bytes as its compressed section takes in the entry.
+    #[test]
+    fn run_is_not_taken_for_the_next_section() {
+        let (mut agreement, node) = (Agreement::default(), NodeId::new(1));
+        assert_eq!(agreement.applied(node, (3, 40, 200), 7), Ok(()));
+        assert_eq!(agreement.applied(node, (3, 240, 0), 8), Ok(()));
+        assert!(agreement.applied(node, (3, 40, 200), 8).is_err());
     }
 }

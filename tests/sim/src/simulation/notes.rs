@@ -109,7 +109,7 @@ impl Simulation {
         let contents = records.events().flatten().map(|event| payload::decode(event.payload()));
         let events: Vec<u64> = contents.map(|content| content.event).collect();
         let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
-        let position = (accepted.index.get(), u64::from(accepted.at + accepted.n_skipped_bytes));
+        let position = (accepted.index.get(), accepted.at, accepted.n_skipped_bytes);
         let hash = u64::from(records.stored().header_crc) << 32 ^ first ^ u64::from(topic);
         self.trace.note(hash);
         let agrees = self.agreement.applied(node, position, hash);
