@@ -172,6 +172,18 @@ fn lag_is_explained_by_its_bottleneck() {
     }
 }
 
+/// The erasure of a key ends its problems, and the log line about that end repeats the title.
+#[test]
+fn only_the_detail_of_a_problem_names_a_key() {
+    for reason in [WaitReason::Retry, WaitReason::Operator, WaitReason::EarlierEvent] {
+        let backlog = Some(waiting_for(reason));
+        let mail = GroupInfo { lag: 600, oldest_unsettled_ms: 60_000, backlog, ..group("mail") };
+        let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
+        assert!(found.iter().any(|it| it.detail.contains("acme:")), "{found:#?}");
+        assert!(!found.iter().any(|it| it.title.contains("acme:")), "{found:#?}");
+    }
+}
+
 /// Events that wait for a node that is down are no second problem.
 #[test]
 fn one_cause_is_one_problem() {

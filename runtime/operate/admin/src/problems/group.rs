@@ -498,11 +498,12 @@ impl GroupProblems<'_> {
         })?;
         let event = key.offset.map(|offset| format!(" {}@{offset}", key.topic)).unwrap_or_default();
         let detail = format!(
-            "Its later events wait until the failed event{event} succeeds or is a dead letter. \
+            "The later events of the key {} wait until the failed event{event} succeeds or is a dead letter. \
              Other keys go on.{}",
+            quoted(&key.key),
             self.largest_keys(Some(key.waits_for.reason))
         );
-        let title = format!("{}: the key {} is blocked", self.group.service, quoted(&key.key));
+        let title = format!("{} has a blocked key", self.group.service);
         let command = format!("tidings group retrying {}", self.group.name);
         Some(ProblemInfo { command, ..self.problem(2, "blocked_key", title, detail) })
     }

@@ -28,6 +28,7 @@ pub(crate) struct ProblemLog {
 
 #[derive(Debug)]
 struct OpenProblem {
+    /// It is logged when the problem ends, which an erasure can cause. So no title may name a key.
     title: String,
     /// The uptime at which it was last seen.
     seen: Duration,
