@@ -477,6 +477,26 @@ fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
     assert!(Survivor::open(Arc::new(old)).is_err_and(|it| it.to_string().contains("rows.redb")));
 }
 
+/// A follower in the middle of a snapshot has a file of its leader. That file lacks events of the follower's log, which
+/// were compacted in favour of events that the follower does not have.
+#[test]
+fn recovery_prefers_the_log_to_a_compacted_archive() {
+    let mut node = Node::with_events();
+    node.command(Command::Checkpoint);
+    let (content, reader) = (node.content(), node.replica.reader());
+    let file = reader.export(TOPIC, Offset::ZERO..Offset::new(40), usize::MAX).unwrap();
+    let blocks = ArchiveFile::parse(file.bytes().clone()).unwrap().1.into_iter();
+    let compacted = blocks.flat_map(|block| block.retain(|offset, _| offset.get() < 35));
+    reader.archive().store(&compacted.collect::<Vec<_>>()).unwrap();
+    let restarted = Node::open(&node.disk.durable_copy()).unwrap();
+    assert_eq!(restarted.content().0.len(), 35, "ordinary reads prefer the archive");
+
+    let disk = MemoryDisk::new();
+    let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
+    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    assert_eq!(Node::open(&disk).unwrap().content(), content);
+}
+
 /// The events are removed in favour of an event that the first state of the backup does not have.
 #[test]
 fn backup_that_meets_a_compaction_has_the_newer_events() {

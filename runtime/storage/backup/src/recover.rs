@@ -85,7 +85,9 @@ impl Survivor {
         let files = self.state.retained().flat_map(|(topic, mut events)| {
             std::iter::from_fn(move || {
                 let first = Some(events.start).filter(|_| !events.is_empty())?;
-                Some(match self.reader.export(topic, events.clone(), ARCHIVE_FILE_BYTES) {
+                let file =
+                    self.reader.export_preferring_log(topic, events.clone(), ARCHIVE_FILE_BYTES);
+                Some(match file {
                     Ok(file) => {
                         events.start = file.name().end;
                         Ok(file)

@@ -54,7 +54,42 @@ impl Reader {
         events: Range<Offset>,
         max_bytes: usize,
     ) -> Result<ArchiveFile, ReadError> {
-        let blocks = self.read_while(topic, events.clone(), max_bytes, |_| true)?;
+        Self::export_with(|from| self.read(topic, from, READ_STEP_BYTES), events, max_bytes)
+    }
+
+    /// As [`Reader::export`], for the recovery from a stopped node. A follower in the middle of a snapshot has archive
+    /// files of its leader. They can lack events of its log, in favour of newer events that its state does not have.
+    ///
+    /// # Errors
+    /// As [`Reader::export`].
+    pub fn export_preferring_log(
+        &self,
+        topic: TopicId,
+        events: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<ArchiveFile, ReadError> {
+        Self::export_with(|from| self.read_preferring_log(topic, from), events, max_bytes)
+    }
+
+    /// Uses the archive only where the log lacks the events, or cannot be read.
+    fn read_preferring_log(&self, topic: TopicId, from: Offset) -> Result<Vec<Block>, ReadError> {
+        let log_start =
+            match self.filtered(from, || self.events_in_log(topic, from, READ_STEP_BYTES)) {
+                Ok(blocks) if !blocks.is_empty() => return Ok(blocks),
+                Err(ReadError::Purged { start, .. }) => Some(start),
+                _ => self.shared.events().index.next_start(topic, Some(from)),
+            };
+        let end = log_start.unwrap_or(Offset::new(u64::MAX));
+        let blocks = self.read(topic, from, READ_STEP_BYTES)?;
+        Ok(blocks.into_iter().filter_map(|block| block.within(from..end)).collect())
+    }
+
+    fn export_with(
+        read_from: impl Fn(Offset) -> Result<Vec<Block>, ReadError>,
+        events: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<ArchiveFile, ReadError> {
+        let blocks = Self::read_while(read_from, events.clone(), max_bytes, |_| true)?;
         if blocks.is_empty() {
             return Err(ReadError::Purged { offset: events.start, start: events.end });
         }
@@ -63,8 +98,7 @@ impl Reader {
 
     /// Consecutive blocks at these offsets. They end where events are missing, at `max_bytes`, or before an unwanted block.
     fn read_while(
-        &self,
-        topic: TopicId,
+        read_from: impl Fn(Offset) -> Result<Vec<Block>, ReadError>,
         offsets: Range<Offset>,
         max_bytes: usize,
         is_wanted: impl Fn(&Block) -> bool,
@@ -72,7 +106,7 @@ impl Reader {
         let (mut blocks, mut n_bytes) = (Vec::new(), 0);
         loop {
             let next = blocks.last().map_or(offsets.start, Block::end);
-            let read = match self.read(topic, next, READ_STEP_BYTES) {
+            let read = match read_from(next) {
                 Err(ReadError::Purged { .. }) if !blocks.is_empty() => Vec::new(),
                 read => read?,
             };
@@ -203,8 +237,8 @@ impl Archive {
         loop {
             let start = self.reader.shared.events().archive.starts.of(topic);
             next = self.first_missing(topic, next.max(start));
-            match self.reader.read_while(
-                topic,
+            match Reader::read_while(
+                |from| self.reader.read(topic, from, READ_STEP_BYTES),
                 next..Offset::new(u64::MAX),
                 ARCHIVE_FILE_BYTES,
                 |block| block.index <= through,

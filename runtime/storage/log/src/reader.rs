@@ -167,7 +167,7 @@ impl Reader {
     }
 
     /// Empty if the log does not have the event at `from`.
-    fn events_in_log(
+    pub(crate) fn events_in_log(
         &self,
         topic: TopicId,
         from: Offset,
