@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::{Cell, Partitioner};
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
     DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
@@ -279,6 +280,8 @@ pub struct BrokerConfig {
     /// Partitions of the topics that tidings creates there.
     #[serde(with = "value")]
     pub partitions: u16,
+    /// The cell that this cluster is, such as `2/4`; empty if processes without state share the partitions.
+    pub cell: String,
     pub user: String,
     pub password: Secret,
     #[serde(with = "value")]
@@ -291,6 +294,15 @@ pub struct BrokerConfig {
 }
 
 impl BrokerConfig {
+    /// The cell; `None` if the setting is empty or invalid.
+    pub fn cell(&self) -> Option<Cell> {
+        let (number, n_cells) = self.cell.split_once('/')?;
+        let (number, n_cells) = (number.parse().ok()?, n_cells.parse().ok()?);
+        let partitioner = Partitioner::of_url(&self.url);
+        Some(Cell { number, n_cells, n_partitions: self.partitions, partitioner })
+            .filter(Cell::is_valid)
+    }
+
     /// A bridge to this broker that has no names yet.
     pub fn connection(&self) -> BridgeConfig {
         let Self { url, user, password, credentials_file, ca_file, options, .. } = self.clone();
@@ -519,6 +531,7 @@ impl Default for BrokerConfig {
             url: String::new(),
             topics: BTreeMap::new(),
             partitions: 12,
+            cell: String::new(),
             user: String::new(),
             password: Secret::default(),
             credentials_file: PathBuf::new(),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_types::cell::CELLS_MAX;
 use tidings_types::limits::{EVENT_BYTES_MAX, SEGMENT_BYTES};
 use tidings_types::name::TopicName;
 
@@ -162,8 +163,9 @@ pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> 
 }
 
 fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, bool, String)) {
-    let BrokerConfig { url, topics, partitions, .. } = broker;
+    let BrokerConfig { url, topics, partitions, cell, .. } = broker;
     if url.is_empty() {
+        check("broker.cell", cell.is_empty(), "needs broker.url, too".to_owned());
         return check("broker.topics", topics.is_empty(), "needs broker.url, too".to_owned());
     }
     let scheme = url.split_once("://").map_or("", |(scheme, _)| scheme);
@@ -185,6 +187,11 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
         let is_name = there.bytes().all(is_allowed) && !there.split('.').any(str::is_empty);
         check("broker.topics", is_name, format!("{there:?} is not a name that brokers allow"));
     }
+    let reason = format!(
+        "{cell:?} is not a cell such as \"2/4\", which is the second of four; there can be {CELLS_MAX} cells, and \
+         each needs one of the {partitions} partitions (broker.partitions)"
+    );
+    check("broker.cell", cell.is_empty() || broker.cell().is_some(), reason);
     let is_in_bounds = (1..=PARTITIONS_MAX).contains(partitions);
     check(
         "broker.partitions",
@@ -200,9 +207,9 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         return Vec::new();
     }
     let mut wrong = Vec::new();
-    if !config.broker.url.is_empty() {
+    if !config.broker.url.is_empty() && config.broker.cell.is_empty() {
         let reason = "processes that share a broker are no cluster: unset cluster.nodes, and start \
-                      the program several times";
+                      the program several times; or set broker.cell";
         wrong.push(("broker.url", reason.to_owned()));
     }
     let names: Vec<_> = nodes.keys().map(ToString::to_string).collect();

@@ -70,8 +70,8 @@ fn validate_outbox(config: &Config, outbox: &OutboxConfig, check: Check<'_>) {
         is_one_set(&outbox.url, &outbox.url_file),
         "set either url or url_file".to_owned(),
     );
-    let reason = "an outbox publishes to the log of tidings, so it cannot run beside [broker]";
-    check("url", config.broker.url.is_empty(), reason.to_owned());
+    let reason = "an outbox publishes to the log of tidings, so it cannot run beside [broker] without a cell";
+    check("url", config.broker.url.is_empty() || !config.broker.cell.is_empty(), reason.to_owned());
     validate_topics(&outbox.topics, check);
     validate_duration("poll_interval", outbox.poll_interval, &POLL_INTERVALS, check);
     let reason = "an inbox that keeps no rows recognises no duplicates; write forever for no limit";

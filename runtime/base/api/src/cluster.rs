@@ -25,6 +25,25 @@ pub struct OverviewInfo {
     pub bridges: Vec<BridgeInfo>,
     #[serde(default)]
     pub instances: Vec<InstanceInfo>,
+    /// The cell that the cluster is, if it shares topics with other clusters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<CellInfo>,
+}
+
+/// The place of a cluster among the cells, and its backlogs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CellInfo {
+    /// From 1 to `n_cells`.
+    pub number: u16,
+    pub n_cells: u16,
+    /// The partitions that this cell owns in each shared topic, from 0.
+    pub partitions: Vec<u16>,
+    pub n_partitions: u16,
+    /// Messages that wait for this cell at the broker. `None` while the broker does not tell.
+    pub lag: Option<u64>,
+    /// Events of the shared topics that the senders of this cell have not passed yet.
+    pub unsent: u64,
 }
 
 /// A node of the cluster, as it described itself last.
@@ -157,6 +176,9 @@ pub struct StatusInfo {
     pub version: String,
     pub node: String,
     pub cluster: String,
+    /// The cell that the cluster is, if it shares topics with other clusters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cell: Option<CellInfo>,
     /// Number of starts with this data directory.
     pub incarnation: u64,
     /// The readiness checks.

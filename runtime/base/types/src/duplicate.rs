@@ -23,7 +23,7 @@ impl DuplicateCheck {
     }
 
     /// An unknown number drops no event.
-    pub(crate) const fn from_number(number: u8) -> Self {
+    pub const fn from_number(number: u8) -> Self {
         match number {
             1 => Self::Id,
             2 => Self::Content,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::cell::{Cell, FROM_BROKER, partition_key};
 use crate::duplicate::Duplicate;
 use crate::erasure::Erasure;
 use crate::filter::EventFilters;
@@ -194,6 +195,29 @@ pub struct GroupSnapshot {
     pub is_paused: bool,
     /// The topic to which its timers fire. Only a stateful group has one.
     pub timer_topic: Option<TopicId>,
+    /// The topics of which the group gets only some events, because the cluster is a cell.
+    pub cell_filters: BTreeMap<TopicId, CellFilter>,
+}
+
+/// The events of a topic that a group gets in a [cell](crate::cell). The leader acks the others without a handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CellFilter {
+    /// The events whose keys this cell owns.
+    OwnedBy(Cell),
+    /// The events that the sender has to copy to the broker.
+    PublishedHere,
+}
+
+impl CellFilter {
+    pub fn accepts(&self, event: &Event) -> bool {
+        let is_from_broker = event.publisher() == Some(FROM_BROKER);
+        match self {
+            Self::OwnedBy(cell) => {
+                is_from_broker || cell.check_key(partition_key(event.key(), event.id())).is_ok()
+            }
+            Self::PublishedHere => !is_from_broker,
+        }
+    }
 }
 
 /// A group's position on one topic.

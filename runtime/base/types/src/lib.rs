@@ -12,6 +12,8 @@ pub mod offset;
 
 pub mod name;
 
+pub mod cell;
+
 pub mod credential;
 
 pub mod cron;

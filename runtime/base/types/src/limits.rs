@@ -161,7 +161,7 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600)
 /// How often a leader checks whether events can be deleted.
 pub const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest encoded state in a checkpoint.
-pub const CHECKPOINT_BYTES_MAX: usize = 520 * MIB;
+pub const CHECKPOINT_BYTES_MAX: usize = 540 * MIB;
 /// No segment is prepared if less disk space would remain free. Checkpoints, index files and other
 /// programs need some.
 pub const FREE_BYTES_KEPT: u64 = 16 * MIB as u64;
@@ -261,6 +261,8 @@ pub const PAYLOAD_BYTES_DEFAULT: usize = 64 * MIB;
 pub const TOPICS_MAX: usize = 10_000;
 /// Sources outside the cluster, such as outboxes, whose positions the log keeps.
 pub const SOURCES_MAX: usize = 10_000;
+/// The bookmarks of all sources together.
+pub const ALL_BOOKMARKS_BYTES_MAX: usize = 16 * MIB;
 /// Groups in a cluster.
 pub const GROUPS_MAX: usize = 10_000;
 /// Subscriptions of one group.

@@ -19,9 +19,9 @@ use tidings_types::layout::{ByteReader, Malformed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// The version of everything that nodes send to each other.
-pub(crate) const VERSION: u16 = 13;
+pub(crate) const VERSION: u16 = 14;
 /// The oldest version that this node understands.
-pub(crate) const OLDEST_VERSION: u16 = 13;
+pub(crate) const OLDEST_VERSION: u16 = 14;
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
 /// Further addresses are left out, so that every version can read the message.

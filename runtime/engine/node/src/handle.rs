@@ -10,6 +10,8 @@
 //! | [`Reports`] | reads the facts that the node knows about itself |
 //! | [`Control`] | drains the node, restarts services, changes members, and reaches other nodes |
 
+mod cell;
+
 pub mod control;
 mod credentials;
 mod instance;

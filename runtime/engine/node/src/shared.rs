@@ -35,6 +35,7 @@ use tidings_core::producer::OpenBatches;
 use tidings_link::{Body, Carrier};
 use tidings_log::{Disk, Identity, Reader};
 use tidings_store::Store;
+use tidings_types::cell::CellSettings;
 use tidings_types::id::{NodeId, TopicId};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner};
 use tidings_types::retention::Retention;
@@ -97,6 +98,10 @@ pub(crate) struct Shared {
     pub(crate) schemas: SchemaTable,
     pub(crate) groups: GroupTable,
     pub(crate) known_readers: KnownReaders,
+    /// The cell in the settings of a node. An instance learns it from the leader.
+    pub(crate) cell: watch::Sender<Option<CellSettings>>,
+    /// Whether an instance has got its first view of the cluster.
+    pub(crate) has_view: AtomicBool,
     pub(crate) backlogs: Backlogs,
     pub(crate) registry: Arc<ServiceRegistry>,
     /// The status of each bridge of this process.

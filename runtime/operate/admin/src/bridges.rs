@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_api::{BridgeInfo, CheckInfo, GroupInfo};
+use tidings_api::{BridgeInfo, CellInfo, CheckInfo, GroupInfo};
 use tidings_node::error::CallError;
 use tidings_node::handle::reports::Scope;
 use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
+use tidings_types::cell::{Cell, READER_PREFIX, SENDER_PREFIX};
 use tidings_types::name::GroupName;
 
 use crate::admin::Admin;
@@ -52,6 +53,16 @@ pub(crate) fn merge_bridges(
         merged.insert(both.name.clone(), both);
     }
     merged.into_values().map(|bridge| with_group(bridge, groups)).collect()
+}
+
+/// A cell with the lags of its merged bridges.
+pub(crate) fn cell_info(cell: Cell, bridges: &[BridgeInfo]) -> CellInfo {
+    let lags = |prefix| {
+        bridges.iter().filter(move |it| bridge_group(&it.name).starts_with(prefix)).map(|it| it.lag)
+    };
+    let Cell { number, n_cells, n_partitions, .. } = cell;
+    let (lag, unsent) = (lags(READER_PREFIX).sum(), lags(SENDER_PREFIX).flatten().sum());
+    CellInfo { number, n_cells, partitions: cell.partitions().collect(), n_partitions, lag, unsent }
 }
 
 /// Whether a group belongs to a bridge that is failing.

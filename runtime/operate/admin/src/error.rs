@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_replica::RemovalRefused;
+use tidings_types::cell::ForeignKey;
 use tidings_types::erasure::ERASURE_KEYS_MAX;
 use tidings_types::event::BadEvent;
 use tidings_types::id::NodeId;
@@ -172,6 +173,9 @@ pub enum StateError {
     /// The group exists, and its service is not stateful.
     #[error("group {group} keeps no state per key")]
     NotStateful { group: String },
+    /// Another cell has the state of the key.
+    #[error(transparent)]
+    ForeignKey(#[from] ForeignKey),
     /// No event can have this key.
     #[error("the key has {n_bytes} bytes; a key has 1 to {KEY_BYTES_MAX}")]
     BadKey { n_bytes: usize },
@@ -196,6 +200,7 @@ impl StateError {
     pub const fn retry(&self) -> RetryClass {
         match self {
             Self::NotStateful { .. }
+            | Self::ForeignKey(_)
             | Self::BadKey { .. }
             | Self::TooLarge { .. }
             | Self::BadJson { .. } => RetryClass::Never,

@@ -48,7 +48,7 @@ impl Admin {
         key: &str,
         after: Option<(TopicName, Offset)>,
     ) -> Result<KeyStateInfo, StateError> {
-        let (bytes, group) = (checked_key(key)?, self.find_stateful(name).await?);
+        let (bytes, group) = (checked_key(key)?, self.find_owner(name, key).await?);
         if let Some(event) = after {
             self.wait_until_settled(&group, event).await?;
         }
@@ -130,7 +130,7 @@ impl Admin {
             return Err(StateError::TooLarge { n_bytes: state.len() });
         }
         json::check(state).map_err(|error| StateError::BadJson { reason: error.to_string() })?;
-        let group = self.find_stateful(name).await?.id;
+        let group = self.find_owner(name, key).await?.id;
         let stored = self.state_row(group, bytes.clone()).await?.filter(|it| !it.state.is_empty());
         let version = version.or_else(|| stored.map(|row| row.version)).unwrap_or(1);
         let edit = StateEdit { key: bytes, state: Some((version, state.to_owned().into())) };
@@ -148,10 +148,19 @@ impl Admin {
         key: &str,
     ) -> Result<StateEditInfo, StateError> {
         let edit = StateEdit { key: checked_key(key)?, state: None };
-        let group = self.find_stateful(name).await?.id;
+        let group = self.find_owner(name, key).await?.id;
         let existed = self.control.edit_state(group, edit).await.map_err(FindError::from)?;
         let removed = StateEditInfo { key: key.to_owned(), version: None, existed };
         existed.then_some(removed).ok_or_else(|| no_state(name, key))
+    }
+
+    /// The stateful group, unless another cell has its state of this key.
+    async fn find_owner(&self, name: &GroupName, key: &str) -> Result<GroupView, StateError> {
+        let group = self.find_stateful(name).await?;
+        let (id, key) = (group.id, key.to_owned());
+        let checked = self.node.read_state(move |state| state.check_key(id, key.as_bytes()));
+        checked.await.map_err(FindError::from)??;
+        Ok(group)
     }
 
     async fn find_stateful(&self, name: &GroupName) -> Result<GroupView, StateError> {

@@ -18,6 +18,7 @@ use crate::problems::instance::of_instances;
 use crate::problems::losses::EVENTS_LOST;
 use crate::problems::text::{count, problem};
 
+pub(crate) mod cell;
 pub(crate) mod cycle;
 pub(crate) mod disk;
 pub(crate) mod duplicates;
@@ -321,8 +322,8 @@ pub(crate) fn unread_sources(
 ) -> Vec<ProblemInfo> {
     let unread = |group: &GroupInfo| {
         let name = bridge_name(&group.name).filter(|name| !name.contains('.'))?;
-        // Any node can read from a broker, but only the leader relays an outbox.
-        let mut readers = bridges.iter().filter(|it| !is_outbox(it)).chain(of_leader);
+        // Any node can read from RabbitMQ, but only the leader reads the sources with positions.
+        let mut readers = bridges.iter().filter(|it| it.url.starts_with("amqp")).chain(of_leader);
         let is_read = readers.any(|it| it.name == name);
         (!is_read).then(|| ProblemInfo {
             detail: format!(

@@ -19,9 +19,10 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::admin::Admin;
-use crate::bridges::{bridge_check, merge_bridges};
+use crate::bridges::{bridge_check, cell_info, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
+use crate::problems::cell::{divided_states, unlisted_topics};
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
@@ -81,7 +82,7 @@ impl Admin {
     /// If the node has stopped or does not answer.
     pub async fn status(&self) -> Result<StatusInfo, CallError> {
         let checks = self.checks();
-        let OverviewInfo { problems, nodes, instances, .. } = self.overview().await?;
+        let OverviewInfo { problems, nodes, instances, cell, .. } = self.overview().await?;
         let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
         let query = move |replica: &Replica| {
             let (status, state) = (replica.status(), replica.state());
@@ -89,6 +90,7 @@ impl Admin {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 node: identity.node.to_string(),
                 cluster: identity.cluster.to_string(),
+                cell,
                 incarnation: identity.incarnation.get(),
                 checks,
                 problems,
@@ -139,10 +141,16 @@ impl Admin {
         problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
+        let cell = self.node.read_state(|state| state.cell_settings()).await?;
+        if let Some((settings, leader)) = cell.as_ref().zip(view.bridges_of_leader()) {
+            problems.extend(unlisted_topics(settings, leader));
+            problems.extend(self.node.read_state(divided_states).await?);
+        }
         problems.extend(self.check_wipes().await?);
         sort(&mut problems);
         lock(&self.problem_log).update(self.reports.uptime(), &problems, &self.metrics);
         Ok(OverviewInfo {
+            cell: cell.map(|settings| cell_info(settings.cell, &bridges)),
             time_ms: self.node.wall_ms(),
             problems,
             nodes,

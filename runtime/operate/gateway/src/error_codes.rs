@@ -68,6 +68,8 @@ codes! {
          stored";
     DISK_SHARE_USED_UP = "T0135" 503 SameRequest "topic has used up its share of the disk"
         "`tidings status` says how to free space; then send the same request again; nothing was stored";
+    FOREIGN_KEY = "T0136" 421 Never "key belongs to another cell"
+        "send the request to the cell that the error names; nothing was changed";
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"

@@ -272,6 +272,7 @@ impl From<&StateError> for Problem {
     fn from(error: &StateError) -> Self {
         let code = match error {
             StateError::NotStateful { .. } => error_codes::COMMAND_REFUSED,
+            StateError::ForeignKey(_) => error_codes::FOREIGN_KEY,
             StateError::BadKey { .. } => error_codes::BAD_QUERY,
             StateError::TooLarge { .. } | StateError::BadJson { .. } => error_codes::BAD_STATE,
             StateError::NotSettled { .. } => error_codes::TOO_EARLY,

@@ -125,6 +125,7 @@ function frame() {
           : h(
               'a.connection',
               { href: '#/cluster', class: isLost || up < nodes.length ? 'bad' : 'good' },
+              state.tick.cell ? `cell ${state.tick.cell.number} · ` : null,
               nodes.length > 1 ? `${up}/${nodes.length}` : nodes[0].name,
             ),
         h(

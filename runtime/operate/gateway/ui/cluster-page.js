@@ -9,7 +9,7 @@ import { linkOf, problemView, toneOf } from './problems.js';
 import { get, runsOnlyInInstances, services, state } from './store.js';
 
 export function clusterPage() {
-  const { nodes, instances } = state.tick;
+  const { nodes, instances, cell } = state.tick;
   const onNodes = services().filter((service) => !runsOnlyInInstances(service));
   const problems = state.tick.problems.filter((problem) => linkOf(problem) === '#/cluster');
   const incidents = get('/v1/incidents', 3000).value ?? [];
@@ -19,9 +19,10 @@ export function clusterPage() {
     { key: 'cluster' },
     h(
       'div.title',
-      h('h1', 'Cluster'),
+      h('h1', cell ? `Cell ${cell.number} of ${cell.n_cells}` : 'Cluster'),
       h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node'),
     ),
+    cell ? cellView(cell) : null,
     h(
       'div',
       problems.map((problem) => problemView(problem)),
@@ -184,5 +185,18 @@ function nodeView(node, hasOthers) {
             : h('button.button', { onclick: () => openReplace(node.name) }, 'Replace'),
         )
       : null,
+  );
+}
+
+function cellView({ partitions, n_partitions, lag, unsent }) {
+  return h(
+    'p.soft',
+    { key: 'cell' },
+    'Owns the partitions ',
+    h('b', partitions.join(', ')),
+    ` of ${n_partitions} · lag at the broker `,
+    h('b', lag === null ? 'unknown' : count(lag)),
+    ' · unsent ',
+    h('b', count(unsent)),
   );
 }

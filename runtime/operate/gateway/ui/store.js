@@ -185,7 +185,7 @@ export function services() {
   // Connections to a broker are shown while they fail.
   derived = {
     tick: state.tick,
-    services: all.filter(({ name, problem }) => problem || !name.startsWith('bridge.broker.')),
+    services: all.filter(({ name, problem }) => problem || !/^bridge\.(broker|cell)\./.test(name)),
   };
   return derived.services;
 }

@@ -10,9 +10,13 @@ use tidings_api::BridgeInfo;
 use tidings_cloudevents::Binding;
 use tidings_config::config::BridgeConfig;
 use tidings_node::shared::bridge_status::{BridgeStatus, bridge_group};
+use tidings_types::cell::{Cell, READER_PREFIX};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
+use xxhash_rust::xxh3::xxh3_64;
 
+use crate::bookmarks::{Bookmarks, Extent};
+use crate::claim::Claim;
 use crate::message::Message;
 use crate::properties::BrokerProperties;
 
@@ -31,6 +35,8 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) n_partitions: u16,
+    /// Set if this is the sender or the reader of a cell.
+    pub(crate) cell: Option<Cell>,
     /// The broker has refused a whole batch as too large, or has sent a batch with a message that
     /// cannot be read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
@@ -61,7 +67,7 @@ impl Bridge {
         });
         let (needs_small_batches, last_read) = Default::default();
         let status = Arc::new(status);
-        Self { name, config, n_partitions: 0, needs_small_batches, last_read, status }
+        Self { name, config, n_partitions: 0, cell: None, needs_small_batches, last_read, status }
     }
 
     /// Names the bridge in lists of services and groups.
@@ -74,6 +80,31 @@ impl Bridge {
         match self.config.group.as_str() {
             "" => format!("tidings-{}", self.name),
             group => group.to_owned(),
+        }
+    }
+
+    /// Names the bookmarks of the reader in the log. A bridge that gets another source or group starts anew.
+    pub(crate) fn source(&self) -> String {
+        let BridgeConfig { read, write, group, topic, .. } = &self.config;
+        let settings = xxh3_64(format!("{read}{write} {group}").as_bytes());
+        match self.cell {
+            Some(_) => format!("{READER_PREFIX}{topic} {settings:x}"),
+            None => format!("{} {settings:x}", self.group()),
+        }
+    }
+
+    /// Fails if this bridge belongs to a cell that expects another number of partitions.
+    #[cfg(any(feature = "nats", feature = "kafka"))]
+    pub(crate) fn check_partitions(&self, n_found: usize) -> Result<(), BrokerError> {
+        let BridgeConfig { read, write, .. } = &self.config;
+        match self.cell {
+            Some(Cell { n_partitions, .. }) if n_found != usize::from(n_partitions) => {
+                Err(BrokerError::Unreachable(format!(
+                    "{read}{write} has {n_found} partitions at the broker, but broker.partitions is {n_partitions}; \
+                 all topics and all cells need the same number"
+                )))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -129,26 +160,47 @@ impl BrokerError {
     }
 }
 
-/// Reads messages in order, beginning with the first message that is not acknowledged. Only one
-/// reader of a bridge at a time gets messages.
-pub(crate) trait Reader: Sized + Send {
+/// Where a reader goes on whose positions are in the log.
+#[cfg_attr(
+    not(any(feature = "nats", feature = "kafka")),
+    allow(dead_code, reason = "RabbitMQ has no positions")
+)]
+pub(crate) struct Resume<'a> {
+    pub(crate) bookmarks: &'a mut Bookmarks,
+    /// Set if the reader belongs to a cell.
+    pub(crate) claim: Option<Claim>,
+}
+
+/// Reads the messages of a stream, a topic or a queue in order.
+pub(crate) trait Reader: Sized + Send + 'static {
     const BINDING: Binding;
+    /// Whether it can resume at bookmarks.
+    const HAS_POSITIONS: bool = true;
+    /// Whether the time of a message is the time at which the broker has stored it.
+    const HAS_ORDERED_TIMES: bool = false;
     /// How long no other reader gets the messages of this reader, if this reader neither reads nor
     /// acknowledges.
     const HOLD_TIME: Duration;
     /// Acknowledges a message.
-    type Receipt: Send;
+    type Receipt: Send + 'static;
 
-    /// `has_failed`: the last connection has brought no messages.
+    /// Without `resume`, the broker chooses one reader of the bridge, which begins with the first message that is not
+    /// acknowledged. `has_failed`: the last connection has brought no messages.
     fn connect(
         bridge: &Bridge,
+        resume: Option<Resume<'_>>,
         has_failed: bool,
     ) -> impl Future<Output = Result<Self, BrokerError>> + Send;
 
-    /// Waits for the next messages, at least one.
+    /// Waits for the next messages. It may return without any.
     fn read(
         &mut self,
     ) -> impl Future<Output = Result<Vec<(Message, Self::Receipt)>, BrokerError>> + Send;
+
+    /// The offsets that the broker has now, if it skips deleted messages without an error.
+    fn extent(&mut self) -> impl Future<Output = Result<Option<Extent>, BrokerError>> + Send {
+        async { Ok(None) }
+    }
 
     /// The messages are stored and need not be read again.
     fn acknowledge(

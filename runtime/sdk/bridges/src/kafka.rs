@@ -20,6 +20,8 @@ mod record;
 
 mod member;
 
+mod assignment;
+
 mod inbound;
 
 mod buffer;
@@ -31,7 +33,6 @@ mod partitions;
 mod writer;
 
 pub(crate) use inbound::KafkaReader;
-pub(crate) use partitions::KafkaPartitions;
 use reports::Reports;
 pub(crate) use writer::KafkaWriter;
 

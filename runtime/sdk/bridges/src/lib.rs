@@ -5,8 +5,8 @@
 //!   topic  ──▶ outbound: a consumer group  ──▶ broker     acknowledged to tidings once it is confirmed
 //! ```
 //!
-//! Both deliver at least once, in order per key. Each node of a cluster runs all bridges: the broker
-//! chooses which node reads, and the group shares the events among the nodes.
+//! Both deliver at least once, in order per key. Each node of a cluster runs all bridges: one node reads,
+//! and the group shares the events among the nodes.
 //!
 //! ```no_run
 //! # use tidings::prelude::*;
@@ -18,7 +18,7 @@
 //! # }
 //! ```
 //!
-//! The `README.md` of this crate explains how topics at a broker work.
+//! The `README.md` of this crate explains how cells and topics at a broker work.
 
 // In reading order.
 mod properties;
@@ -32,8 +32,34 @@ mod backoff;
 #[cfg(any(feature = "_client", feature = "postgres"))]
 mod refusal;
 
+#[cfg(any(feature = "_client", feature = "postgres"))]
+mod turns;
+
+#[cfg(feature = "_client")]
+mod stamp;
+
+#[cfg(feature = "_client")]
+mod exact_copy;
+
+#[cfg(feature = "_client")]
+#[cfg_attr(
+    not(any(feature = "nats", feature = "kafka")),
+    allow(dead_code, reason = "RabbitMQ has no positions")
+)]
+mod bookmarks;
+
+#[cfg(feature = "_client")]
+#[cfg_attr(
+    not(any(feature = "nats", feature = "kafka")),
+    allow(dead_code, reason = "RabbitMQ has no cells")
+)]
+mod claim;
+
 #[cfg(feature = "_client")]
 mod broker;
+
+#[cfg(feature = "_client")]
+mod shared_topic;
 
 #[cfg(feature = "_client")]
 mod inbound;
@@ -43,6 +69,9 @@ mod outbound;
 
 #[cfg(any(feature = "nats", feature = "kafka"))]
 mod topics;
+
+#[cfg(any(feature = "nats", feature = "kafka"))]
+mod cell;
 
 #[cfg(feature = "nats")]
 mod nats;
@@ -59,7 +88,9 @@ mod outbox;
 #[cfg(feature = "webhooks")]
 mod webhook;
 
+use std::future::pending;
 use std::mem;
+use std::sync::Arc;
 
 use tidings::{Error, Node, Result};
 use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookConfig};
@@ -89,7 +120,10 @@ impl Bridges for Node {
         let specs = specs.chain(outboxes.map(|(name, outbox)| outbox_spec(&name, outbox)));
         let webhooks = mem::take(&mut config.webhooks);
         let specs = specs.chain(webhooks.iter().map(|(name, webhook)| webhook_spec(name, webhook)));
-        let specs = specs.collect::<Result<Vec<_>>>()?;
+        let mut specs = specs.collect::<Result<Vec<_>>>()?;
+        if broker.cell().is_some_and(|cell| cell.number != 1) {
+            specs.iter_mut().filter(|it| !it.is_subscriber()).for_each(leave_to_first_cell);
+        }
         let node = self.extend(move |options| {
             options.services.extend(specs);
             Ok(())
@@ -102,14 +136,10 @@ impl Bridges for Node {
 fn with_broker(node: Node, config: BrokerConfig) -> Result<Node> {
     match config.connection().scheme() {
         #[cfg(feature = "nats")]
-        "nats" | "tls" => {
-            Ok(topics::connect::<nats::NatsWriter, nats::NatsPartitions>(node, config))
-        }
+        "nats" | "tls" => Ok(connect::<nats::NatsReader, nats::NatsWriter>(node, config)),
         #[cfg(feature = "kafka")]
         "kafka" => match kafka::check(&config.connection()) {
-            Ok(()) => {
-                Ok(topics::connect::<kafka::KafkaWriter, kafka::KafkaPartitions>(node, config))
-            }
+            Ok(()) => Ok(connect::<kafka::KafkaReader, kafka::KafkaWriter>(node, config)),
             Err(reason) => Err(Error::Broker { reason }),
         },
         scheme => {
@@ -117,6 +147,23 @@ fn with_broker(node: Node, config: BrokerConfig) -> Result<Node> {
             Err(Error::Broker { reason: missing_client(scheme) })
         }
     }
+}
+
+#[cfg(any(feature = "nats", feature = "kafka"))]
+fn connect<R: topics::feed::Rebalancing, W: broker::Writer>(
+    node: Node,
+    config: BrokerConfig,
+) -> Node {
+    match config.cell.is_empty() {
+        true => topics::connect::<W, R>(node, config),
+        false => cell::connect::<R, W>(node, config),
+    }
+}
+
+/// Cells have the same settings, and each of them would publish all events of an outbox or an inbound bridge.
+fn leave_to_first_cell(source: &mut ServiceSpec) {
+    source.bridge.iter().for_each(|status| status.set_note("Only cell 1 reads this source."));
+    source.tasks.iter_mut().for_each(|task| task.run = Arc::new(|_| Box::pin(pending())));
 }
 
 fn missing_client(scheme: &str) -> String {
@@ -174,7 +221,7 @@ fn spec(name: String, config: BridgeConfig) -> Result<ServiceSpec> {
 }
 
 #[cfg(feature = "_client")]
-fn bridge_service<R: broker::Reader + 'static, W: broker::Writer>(
+fn bridge_service<R: broker::Reader, W: broker::Writer>(
     name: String,
     config: BridgeConfig,
 ) -> ServiceSpec {

@@ -11,7 +11,11 @@ use tidings_cloudevents::{Binding, CloudEvent, Fields, Header, check_batch};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::headers;
-use tidings_types::layout::records::Event;
+use tidings_types::offset::EventPosition;
+
+/// The headers that only cells read. They describe one message, so no event keeps them.
+pub(crate) const STAMP: &str = "tidings-stamp";
+pub(crate) const ORIGINAL: &str = "tidings-original";
 
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +23,10 @@ pub(crate) struct Message {
     /// The place of the message at the broker, which is its id if it has no other id:
     /// `nats:ORDERS:1234`.
     pub(crate) position: String,
+    /// The same place as numbers, if the broker has positions.
+    pub(crate) at: EventPosition,
+    /// Its partition in a topic that cells share.
+    pub(crate) partition: Option<u32>,
     /// The id by which the broker recognizes duplicates.
     pub(crate) id: Option<String>,
     /// The attribute `id` does not identify this message, as in the firings of a repeating schedule.
@@ -46,8 +54,8 @@ pub(crate) struct Message {
 
 impl Message {
     /// The message with which an event of this topic is sent.
-    pub(crate) fn of(event: &Event, topic: &str, binding: &Binding) -> Self {
-        let event = CloudEvent::of(&event.as_new(), topic);
+    pub(crate) fn of(event: &NewEvent<'_>, topic: &str, binding: &Binding) -> Self {
+        let event = CloudEvent::of(event, topic);
         let [id, source, key] =
             [ID, SOURCE, KEY].map(|name| event.attribute(name).unwrap_or_default().to_owned());
         let (headers, payload) = binding.write(event);
@@ -141,6 +149,11 @@ impl Received {
         Self { error: Some(reason), ..Self::new(message, fields) }
     }
 
+    /// Keeps the message from becoming an event. The first reason counts.
+    pub(crate) fn refuse(&mut self, reason: String) {
+        self.error.get_or_insert(reason);
+    }
+
     /// Fails with the reason if the message cannot become an event.
     pub(crate) fn check(&self) -> Result<(), String> {
         match &self.error {
@@ -170,6 +183,7 @@ impl Received {
 /// a header keeps that value for the way out.
 fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaults: Defaults<'_>) {
     let (kind, source) = defaults;
+    event.headers.retain(|(name, _)| name != STAMP && name != ORIGINAL);
     event.set_default(TYPE, message.kind.as_deref().unwrap_or(kind));
     event.set_default(SOURCE, source);
     // An empty `partitionkey` says that the event has no key.
@@ -191,14 +205,14 @@ fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaul
 pub(crate) fn pass(message: &Message, binding: &Binding) -> Message {
     let received = Received::one(message, binding, ("orders.v1", "bridge.in"));
     assert_eq!(received.check(), Ok(()));
-    Message::of(&tests::stored(&received.event()), "orders", binding)
+    Message::of(&tests::stored(&received.event()).as_new(), "orders", binding)
 }
 
 #[cfg(test)]
 mod tests {
     use tidings_cloudevents::json;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
-    use tidings_types::layout::records::{Records, RecordsBuilder};
+    use tidings_types::layout::records::{Event, Records, RecordsBuilder};
     use tidings_types::offset::EventPosition;
 
     use super::*;
@@ -249,7 +263,7 @@ mod tests {
         for (binding, prefix, content_type) in
             [(&NATS, "ce-", "ce-datacontenttype"), (&KAFKA, "ce_", "content-type")]
         {
-            let headers = Message::of(&event, "users", binding).headers;
+            let headers = Message::of(&event.as_new(), "users", binding).headers;
             let is_ascii = headers.iter().all(|(name, value)| {
                 (name.to_owned() + value).bytes().all(|byte| byte.is_ascii_graphic())
             });
@@ -290,7 +304,7 @@ mod tests {
         let copy = stored(&NewEvent { headers: &origin.before(b""), ..event });
         assert_eq!(copy.origin(), Some(origin));
         let [of_copy, of_event] =
-            [copy, stored(&event)].map(|it| Message::of(&it, "orders", &KAFKA));
+            [copy, stored(&event)].map(|it| Message::of(&it.as_new(), "orders", &KAFKA));
         assert_eq!(of_copy, of_event);
     }
 

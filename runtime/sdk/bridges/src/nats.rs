@@ -20,11 +20,13 @@ use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use tidings_cloudevents::Binding;
 use tidings_node::shared::bridge_status::BridgeStatus;
+use tidings_types::offset::EventPosition;
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::broker::{Bridge, BrokerError, Reader};
+use crate::bookmarks::Extent;
+use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
 mod connection;
@@ -32,6 +34,8 @@ mod connection;
 mod consumer;
 
 mod partitions;
+
+mod positions;
 
 mod settings;
 
@@ -43,7 +47,7 @@ mod writer;
 
 use connection::{Connection, Incidents, connect, create_stream, unreachable};
 use consumer::{Source, find_consumer};
-pub(crate) use partitions::NatsPartitions;
+use positions::{extent_of, source_of_cell, split_subject};
 pub(crate) use writer::NatsWriter;
 
 /// By this header, the server recognizes duplicates.
@@ -126,19 +130,30 @@ pub(crate) struct NatsReader {
     is_out_of_order: bool,
     /// Readers that wait for messages, including this reader.
     n_waiting: usize,
+    /// Its position is in the log, where bookmarks also notice deleted messages.
+    has_bookmarks: bool,
+    /// The start of the subjects, if it reads the partitions of a cell.
+    shared_topic: Option<String>,
+    /// The last read has brought no message.
+    is_idle: bool,
 }
 
 impl Reader for NatsReader {
     const BINDING: Binding = Binding::NATS;
+    const HAS_ORDERED_TIMES: bool = true;
     const HOLD_TIME: Duration = PIN_TIMEOUT;
     type Receipt = Receipt;
 
-    async fn connect(bridge: &Bridge, has_failed: bool) -> Result<Self, BrokerError> {
-        let source = Source {
+    async fn connect(
+        bridge: &Bridge,
+        resume: Option<Resume<'_>>,
+        has_failed: bool,
+    ) -> Result<Self, BrokerError> {
+        let mut source = Source {
             stream: bridge.config.read.clone(),
             // Names of consumers have no dots.
             consumer: bridge.consumer().replace('.', "_"),
-            subjects: String::new(),
+            subjects: Vec::new(),
             starts_at_end: false,
             inactive_max: Duration::ZERO,
             pin_timeout: PIN_TIMEOUT,
@@ -146,17 +161,39 @@ impl Reader for NatsReader {
             unacked_max: UNACKED_MAX,
         };
         let connection = connect(bridge).await?;
-        let opened = Self::open(bridge, connection.clone(), source, has_failed).await;
-        opened.map_err(|error| connection.incidents.explain(error))
+        let opening = async {
+            if let Some(Resume { claim: Some(claim), bookmarks }) = &resume {
+                source = source_of_cell(&connection.context, (bridge, *claim), bookmarks, source)
+                    .await?;
+            }
+            Self::open(bridge, connection.clone(), source, resume, has_failed).await
+        };
+        opening.await.map_err(|error| connection.incidents.explain(error))
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
-        loop {
-            let read = self.read_now().await.map_err(|error| self.incidents.explain(error))?;
-            if !read.is_empty() {
-                return Ok(read);
-            }
+        let mut read = self.read_now().await.map_err(|error| self.incidents.explain(error))?;
+        if let Some(topic) = &self.shared_topic {
+            read.iter_mut().for_each(|(message, _)| split_subject(message, topic));
         }
+        self.is_idle = read.is_empty();
+        Ok(read)
+    }
+
+    async fn extent(&mut self) -> Result<Option<Extent>, BrokerError> {
+        let created = self.stream.cached_info().created;
+        let info = self.stream.info().await.map_err(unreachable)?;
+        if info.created != created {
+            return Err(unreachable("the stream has changed"));
+        }
+        let mut extent = extent_of(info);
+        // A server that has restarted may have lost messages. The next connection checks that.
+        self.check_connection()?;
+        if self.is_idle && self.shared_topic.is_some() {
+            let consumer = self.consumer.get_info().await.map_err(unreachable)?;
+            extent.is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
+        }
+        Ok(Some(extent))
     }
 
     async fn acknowledge(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {
@@ -187,48 +224,39 @@ impl NatsReader {
         bridge: &Bridge,
         Connection { context, incidents }: Connection,
         source: Source,
+        resume: Option<Resume<'_>>,
         has_failed: bool,
     ) -> Result<Self, BrokerError> {
+        let n_interruptions = incidents.n_interruptions.load(Ordering::Relaxed);
         if bridge.config.create {
             create_stream(&context, &source.stream, bridge).await?;
         }
-        let (stream, consumer) = find_consumer(&context, &source).await?;
+        let (stream, mut consumer) = find_consumer(&context, &source).await?;
+        let has_bookmarks = resume.is_some();
+        let floor = match resume {
+            Some(it) => positions::resume(&context, (&stream, &mut consumer), it.bookmarks).await?,
+            None => consumer.cached_info().ack_floor.stream_sequence,
+        };
         let found = consumer.cached_info();
         let (threshold, wanted) = (found.config.inactive_threshold, source.inactive_max);
         let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
-        bridge.status.set_warning("inactive_threshold", warning);
-        let floor = found.ack_floor.stream_sequence;
+        bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
         let unreadable = match has_failed {
-            true => unreadable::read_unreadable(&context, &source, floor).await?,
+            true => unreadable::read_unreadable(&context, (bridge, &source), floor).await?,
             false => Vec::new(),
-        };
-        // The server can have a limit for requests, which it gives to each consumer. Zero means no
-        // limit.
-        let within = |wanted: usize, limit: i64| match usize::try_from(limit) {
-            Ok(limit @ 1..) => wanted.min(limit),
-            _ => wanted,
         };
         // A higher sequence is from another stream that had the same name.
         let last_read = bridge.last_read.load(Ordering::Relaxed);
         let delivered =
             if last_read <= stream.cached_info().state.last_sequence { last_read } else { 0 };
-        let messages = consumer
-            .stream()
-            .group(PRIORITY_GROUP)
-            .max_messages_per_batch(within(PULL_MESSAGES, found.config.max_batch))
-            .max_bytes_per_batch(within(PULL_BYTES, found.config.max_bytes))
-            .expires(PULL_TIMEOUT)
-            .messages()
-            .await
-            .map_err(unreachable)?
-            .ready_chunks(BATCH_MESSAGES);
+        let messages = pull_from(&consumer).await?.ready_chunks(BATCH_MESSAGES);
         bridge.status.repeated(0);
         Ok(Self {
             client: context.client(),
             stream,
             consumer,
             unreadable,
-            n_interruptions: incidents.n_interruptions.load(Ordering::Relaxed),
+            n_interruptions,
             incidents,
             messages,
             pin: None,
@@ -245,6 +273,9 @@ impl NatsReader {
             pin_timeout: source.pin_timeout,
             is_out_of_order: source.is_out_of_order,
             n_waiting: 0,
+            has_bookmarks,
+            shared_topic: bridge.cell.map(|_| bridge.config.read.clone()),
+            is_idle: false,
         })
     }
 
@@ -260,9 +291,7 @@ impl NatsReader {
         }
         // Tokio's cooperative budget would end each batch after 128 messages, and each batch costs an fsync.
         let Ok(batch) = timeout(CHECK_INTERVAL, unconstrained(self.messages.next())).await else {
-            if self.n_interruptions != self.incidents.n_interruptions.load(Ordering::Relaxed) {
-                return Err(unreachable("the connection was interrupted"));
-            }
+            self.check_connection()?;
             let floor = self.check_pin().await?;
             // Nothing is being stored now. If nothing has changed since the last check either, messages or
             // acknowledgements were lost with a connection.
@@ -309,6 +338,13 @@ impl NatsReader {
         self.delivered = self.delivered.max(last_sequence);
         self.last_read.store(self.delivered, Ordering::Relaxed);
         Ok(read)
+    }
+
+    fn check_connection(&self) -> Result<(), BrokerError> {
+        match self.n_interruptions == self.incidents.n_interruptions.load(Ordering::Relaxed) {
+            true => Ok(()),
+            false => Err(unreachable("the connection was interrupted")),
+        }
     }
 
     /// Warns if the stream has deleted the messages right before this message.
@@ -405,7 +441,7 @@ impl NatsReader {
         let reads_all = info.config.filter_subject.is_empty();
         let is_known =
             0 < floor && reads_all && settings::has_no_gaps(&self.stream.cached_info().config);
-        self.expected = is_known.then_some(floor + 1);
+        self.expected = (is_known && !self.has_bookmarks).then_some(floor + 1);
         Ok(())
     }
 
@@ -451,6 +487,25 @@ impl NatsReader {
     }
 }
 
+async fn pull_from(consumer: &PullConsumer) -> Result<pull::Stream, BrokerError> {
+    let found = consumer.cached_info();
+    // The server can have a limit for requests, which it gives to each consumer. Zero means no
+    // limit.
+    let within = |wanted: usize, limit: i64| match usize::try_from(limit) {
+        Ok(limit @ 1..) => wanted.min(limit),
+        _ => wanted,
+    };
+    consumer
+        .stream()
+        .group(PRIORITY_GROUP)
+        .max_messages_per_batch(within(PULL_MESSAGES, found.config.max_batch))
+        .max_bytes_per_batch(within(PULL_BYTES, found.config.max_bytes))
+        .expires(PULL_TIMEOUT)
+        .messages()
+        .await
+        .map_err(unreachable)
+}
+
 /// Messages up to `delivered` are repeated.
 fn to_message(message: &jetstream::Message, info: &Info<'_>, delivered: u64) -> Message {
     let own = message.headers.iter().flat_map(HeaderMap::iter);
@@ -485,6 +540,7 @@ fn new_message(
     headers.sort_by(|(left, _), (right, _)| left.cmp(right));
     Message {
         position: format!("nats:{stream}:{sequence}"),
+        at: EventPosition::new(0, sequence),
         id,
         is_id_shared,
         key: subject.to_owned(),

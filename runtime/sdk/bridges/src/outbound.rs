@@ -13,21 +13,23 @@ use tidings_core::declaration::Declaration;
 use tidings_core::retry::RetryPolicy;
 use tidings_core::supervision::Strategy;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_node::service::{
-    Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents, new_handler,
-};
+use tidings_node::handle::NodeHandle;
+use tidings_node::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
+use tidings_types::cell::{Cell, partition_key};
 use tidings_types::filter::{ANY_TYPE, EventFilter};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
 use tidings_types::limits::DELIVERY_EVENTS_MAX;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tracing::info;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer};
+use crate::exact_copy;
 use crate::message::Message;
+use crate::shared_topic::stamps_for;
 
 /// The timeout for one batch: longer than connecting, waiting for all confirmations, and the
 /// longest pause.
@@ -36,6 +38,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// the timeout of a NATS request, because a message that makes that server close the connection
 /// only times out.
 const SEARCH_WITHIN: Duration = Duration::from_secs(8);
+
+/// The pause of a worker whose events are all too far ahead of the ack floor.
+const WINDOW_PAUSE: Duration = Duration::from_millis(100);
 
 /// After this many refused batches in a row, only the first event of a further batch fails.
 const REFUSED_BATCHES_MAX: u32 = 4;
@@ -64,7 +69,11 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         tasks: Vec::new(),
         strategy: Strategy::OneForOne,
         escalate_after: None,
-        new_handler: new_handler(move || Sender::<W>::new(Arc::clone(&bridge), connection())),
+        new_handler: Arc::new(move |env| {
+            let sender = Sender::<W>::new(Arc::clone(&bridge), connection());
+            let worker: Box<dyn Handler> = Box::new(Worker { sender, node: env.handle.clone() });
+            Box::pin(async { Ok(worker) })
+        }),
         policy: Arc::new(move |_, _| policy),
         bridge: Some(status),
         // The bridge takes every type in batches, however long the broker takes to confirm a batch.
@@ -134,12 +143,19 @@ pub(crate) struct Sender<W> {
     refused_backoff: Backoff,
 }
 
-impl<W: Writer> Handler for Sender<W> {
+/// A sender that gets its events from the group of its bridge.
+struct Worker<W> {
+    sender: Sender<W>,
+    node: NodeHandle,
+}
+
+impl<W: Writer> Handler for Worker<W> {
     fn run<'a>(
         &'a mut self,
         events: &'a mut WorkerEvents,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async move {
+            let Self { sender, node } = self;
             loop {
                 let mut batch = Vec::new();
                 while batch.len() < DELIVERY_EVENTS_MAX
@@ -150,12 +166,20 @@ impl<W: Writer> Handler for Sender<W> {
                 if batch.is_empty() {
                     return;
                 }
-                let events_of_batch: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
-                let mut sent = self.send(&events_of_batch).await;
-                self.report(&batch, &sent);
+                let mut sent = match sender.bridge.cell {
+                    Some(cell) => sender.send_stamped((cell, node), &batch).await,
+                    None => {
+                        sender
+                            .send_messages(
+                                batch.iter().map(|it| sender.message(&it.event)).collect(),
+                            )
+                            .await
+                    }
+                };
+                sender.report(&batch, &sent);
                 let has_first_attempt = batch.iter().any(|delivery| delivery.attempt == 1);
-                self.wait_if_refused(&mut sent, has_first_attempt).await;
-                self.wait_if_unreachable().await;
+                sender.wait_if_refused(&mut sent, has_first_attempt).await;
+                sender.wait_if_unreachable().await;
                 let results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
                     Ok(_) => DeliveryResult::Done,
                     Err(BrokerError::Retryable(why)) => {
@@ -230,9 +254,53 @@ impl<W: Writer> Sender<W> {
     }
 
     /// Returns a result for each event.
+    #[cfg(any(test, feature = "nats", feature = "kafka"))]
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
-        let message = |event| Message::of(event, &self.bridge.config.topic, &W::BINDING);
-        let messages: Vec<_> = batch.iter().map(message).collect();
+        self.send_messages(batch.iter().map(|event| self.message(event)).collect()).await
+    }
+
+    fn message(&self, event: &Event) -> Message {
+        Message::of(&event.as_new(), &self.bridge.config.topic, &W::BINDING)
+    }
+
+    /// Sends the events of a cell to the partitions of their keys. Events beyond the window of stamps have to wait.
+    async fn send_stamped(
+        &mut self,
+        (cell, node): (Cell, &NodeHandle),
+        batch: &[Delivery],
+    ) -> Vec<Result<Stored, BrokerError>> {
+        let unchecked =
+            "it waits until the reader of this cell has checked the partitions at the broker";
+        let stamps = stamps_for(&self.bridge, node, batch).await.map_err(|it| it.to_string());
+        let stamps = match stamps.and_then(|it| it.ok_or_else(|| unchecked.to_owned())) {
+            Ok(stamps) => stamps,
+            Err(reason) => {
+                self.bridge.status.failed(&reason, wall_ms());
+                self.is_unreachable = true;
+                return vec![Err(BrokerError::Unreachable(reason)); batch.len()];
+            }
+        };
+        let mut messages = Vec::with_capacity(batch.len());
+        for (Delivery { event, .. }, stamp) in batch.iter().zip(&stamps) {
+            if stamp.is_in_window() {
+                let partition = Some(cell.partition_of(partition_key(event.key(), event.id())));
+                let mut message =
+                    exact_copy::message_of(&event.as_new(), &self.bridge.config.topic, &W::BINDING);
+                message.partition = partition;
+                stamp.put_on(&mut message, &self.bridge.config.write);
+                messages.push(message);
+            }
+        }
+        if messages.is_empty() {
+            sleep(WINDOW_PAUSE).await;
+            return vec![Err(BrokerError::NotSent); batch.len()];
+        }
+        let mut sent = self.send_messages(messages).await.into_iter();
+        let results = stamps.iter().map(|stamp| stamp.is_in_window().then(|| sent.next()));
+        results.map(|it| it.flatten().unwrap_or(Err(BrokerError::NotSent))).collect()
+    }
+
+    async fn send_messages(&mut self, messages: Vec<Message>) -> Vec<Result<Stored, BrokerError>> {
         let began = Instant::now();
         let in_flight = std::mem::replace(&mut self.in_flight, InFlight::OnePerKey);
         let mut sent = self.attempt(&messages, in_flight).await;
@@ -363,7 +431,7 @@ mod tests {
             }
             if message.id.as_deref() == Some("bad") {
                 self.is_closed.store(true, Ordering::Relaxed);
-                tokio::time::sleep(Duration::from_secs(5)).await;
+                sleep(Duration::from_secs(5)).await;
             }
             tokio::task::yield_now().await;
             match self.is_closed.load(Ordering::Relaxed) {

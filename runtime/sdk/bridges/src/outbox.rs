@@ -4,8 +4,7 @@
 //!   service ─ insert ─▶ tidings.outbox ─ collect ─▶ tidings.outbox_log ─ read ─▶ events and position, in one entry
 //! ```
 //!
-//! Each node runs this task, and it works while its node leads. That only saves work: the log refuses a batch that
-//! does not continue its position, so a second relay does no harm. The `README.md` of this crate has the reasons.
+//! Each node runs this task, and it works while its node leads. The `README.md` of this crate has the reasons.
 
 // In reading order.
 mod settings;
@@ -21,20 +20,16 @@ mod batch;
 mod relay;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tidings_config::config::OutboxConfig;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::{BoxFuture, ServiceEnv, ServiceSpec, TaskSpec};
-use tokio::time::sleep;
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::outbox::relay::Relay;
 use crate::outbox::settings::Outbox;
-
-/// How often the task looks whether its turn has begun or ended.
-const TURN_INTERVAL: Duration = Duration::from_millis(50);
+use crate::turns::take_turn;
 
 /// The service that relays an outbox.
 ///
@@ -57,20 +52,8 @@ pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, Stri
 
 /// Relays whenever this node leads and no operator has paused the outbox. A relay can be dropped at any moment.
 async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
-    let until_turn_is = |expected: bool| async move {
-        while (node.is_leader() && !outbox.status.is_paused()) != expected {
-            sleep(TURN_INTERVAL).await;
-        }
-    };
     loop {
-        until_turn_is(true).await;
-        tokio::select! {
-            biased;
-            () = outbox.status.wait_until(true) => {}
-            () = until_turn_is(false) => {}
-            () = Box::pin(relay_for_ever(outbox, node)) => {}
-        }
-        outbox.status.stand_by(wall_ms());
+        take_turn(&outbox.status, node, Box::pin(relay_for_ever(outbox, node))).await;
         // The next relay counts these rows again, and the counts of all nodes are added.
         outbox.status.set_refused(0);
     }

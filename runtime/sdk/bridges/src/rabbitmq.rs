@@ -34,7 +34,7 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::backoff::wall_ms;
-use crate::broker::{Bridge, BrokerError, InFlight, Reader, Stored, Writer, send_by_key};
+use crate::broker::{Bridge, BrokerError, InFlight, Reader, Resume, Stored, Writer, send_by_key};
 use crate::message::Message;
 
 mod values;
@@ -233,11 +233,12 @@ pub(crate) struct RabbitReader {
 
 impl Reader for RabbitReader {
     const BINDING: Binding = Binding::RABBITMQ;
+    const HAS_POSITIONS: bool = false;
     /// The broker waits for 30 minutes.
     const HOLD_TIME: Duration = Duration::from_secs(20 * 60);
     type Receipt = u64;
 
-    async fn connect(bridge: &Bridge, _: bool) -> Result<Self, BrokerError> {
+    async fn connect(bridge: &Bridge, _: Option<Resume<'_>>, _: bool) -> Result<Self, BrokerError> {
         let (connection, channel) = connect(bridge).await?;
         let BridgeConfig { read, create, .. } = &bridge.config;
         let queue = ShortString::truncated(read.as_str());

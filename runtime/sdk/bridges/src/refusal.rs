@@ -5,11 +5,12 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tidings_api::time_text;
 use tidings_cloudevents::Fields;
+use tidings_types::event::NewEvent;
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::headers;
 
 /// The event type of a report.
-pub(crate) const REFUSED_KIND: &str = "tidings.message_refused.v1";
+const REFUSED_KIND: &str = "tidings.message_refused.v1";
 /// How much of a payload a report has.
 pub(crate) const REFUSED_BYTES_MAX: usize = 64 << 10;
 const REFUSED_HEADERS_MAX: usize = 64;
@@ -33,4 +34,9 @@ pub(crate) fn report(position: &str, reason: &str, fields: &Fields) -> Value {
         "start": is_text.then(|| String::from_utf8_lossy(start)),
         "start_base64": (!is_text).then(|| BASE64_STANDARD.encode(start)),
     })
+}
+
+/// The event that carries a report.
+pub(crate) const fn event<'a>(id: &'a str, time_ms: u64, report: &'a str) -> NewEvent<'a> {
+    NewEvent { id, kind: REFUSED_KIND, key: b"", time_ms, headers: b"", payload: report.as_bytes() }
 }

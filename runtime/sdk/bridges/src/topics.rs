@@ -21,7 +21,7 @@ use tidings_types::name::{GroupName, TopicName};
 
 use crate::broker::{Bridge, Writer};
 use crate::outbound;
-use crate::topics::feed::{Feed, PartitionReader};
+use crate::topics::feed::{Feed, Rebalancing};
 use crate::topics::store::{BrokerStore, Feeds};
 
 // In reading order.
@@ -43,12 +43,12 @@ mod store;
 const PREFIX: &str = "broker";
 
 /// Stores the configured topics at the broker.
-pub(crate) fn connect<W: Writer, P: PartitionReader>(node: Node, config: BrokerConfig) -> Node {
+pub(crate) fn connect<W: Writer, P: Rebalancing>(node: Node, config: BrokerConfig) -> Node {
     node.extend(move |options| add_store::<W, P>(&config, options))
 }
 
 /// Gives the node its store, and the services that connect the store to the broker.
-fn add_store<W: Writer, P: PartitionReader>(
+fn add_store<W: Writer, P: Rebalancing>(
     config: &BrokerConfig,
     options: &mut NodeOptions,
 ) -> Result<()> {
@@ -73,7 +73,7 @@ fn add_store<W: Writer, P: PartitionReader>(
 
 /// Lets a service read copies of its topics at the broker. Returns the feeds that fill these copies. Adds the
 /// services that run the feeds, and the services that send its dead letters to the broker.
-fn add_feeds<W: Writer, P: PartitionReader>(
+fn add_feeds<W: Writer, P: Rebalancing>(
     config: &BrokerConfig,
     names: &BTreeMap<TopicName, String>,
     service: &mut ServiceSpec,

@@ -54,6 +54,9 @@ pub struct Published<T = &'static str> {
     /// offset belongs to that event. In JSON, this is `"duplicate": true`, or absent.
     #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
+    /// The number of the cell whose services handle the event, if that is not this cell. See `docs/cells.md`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub other_cell: Option<u16>,
 }
 
 /// Id and time of an event that is published later.
@@ -166,8 +169,9 @@ impl Publisher {
         let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.submit(topic, &new, id.duplicate_check()).await?;
+        let other_cell = self.other_cell(E::TOPIC, &new);
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC })
+        Ok(Receipt { receipt, id, topic: E::TOPIC, other_cell })
     }
 
     /// Submits an event, or returns an error instead of waiting if the node is busy.
@@ -182,8 +186,9 @@ impl Publisher {
         let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
         let receipt = self.node.try_submit(topic, &new, id.duplicate_check())?;
+        let other_cell = self.other_cell(E::TOPIC, &new);
         encoded.put_back();
-        Ok(Receipt { receipt, id, topic: E::TOPIC })
+        Ok(Receipt { receipt, id, topic: E::TOPIC, other_cell })
     }
 
     /// Stores an event that is published at `time`, or at once if that has passed.
@@ -237,8 +242,9 @@ impl Publisher {
         let pairs = encoded_events.iter().zip(&ids);
         let new: Vec<_> = pairs.map(|(encoded, id)| encoded.event::<E>(id, time_ms)).collect();
         let stored = self.node.publish_all(topic, &new, &checks).await?;
-        let published = |(id, stored)| published(id, E::TOPIC, stored);
-        Ok(ids.into_iter().zip(stored).map(published).collect())
+        let cells: Vec<_> = new.iter().map(|event| self.other_cell(E::TOPIC, event)).collect();
+        let published = |((id, stored), cell)| published(id, E::TOPIC, stored, cell);
+        Ok(ids.into_iter().zip(stored).zip(cells).map(published).collect())
     }
 
     /// Publishes an event without a Rust type, such as one from another program, to any topic. It is not
@@ -278,7 +284,12 @@ impl Publisher {
         event.check().map_err(tidings_core::error::PublishError::from)?;
         let topic = self.find_or_create(&name).await?;
         let stored = self.node.publish(topic, &event, id.duplicate_check()).await?;
-        Ok(published(id, name.to_string(), stored))
+        let other_cell = self.other_cell(name.as_str(), &event);
+        Ok(published(id, name.to_string(), stored, other_cell))
+    }
+
+    fn other_cell(&self, topic: &str, event: &NewEvent<'_>) -> Option<u16> {
+        self.handle.check_key(topic, event.key, event.id).err().map(|foreign| foreign.owner)
     }
 
     fn id_or_new(&self, chosen: Option<&str>, time_ms: u64) -> EventId {
@@ -334,7 +345,7 @@ impl Publisher {
     /// idempotent.
     async fn try_create_topic(&self, name: &TopicName) -> Result<TopicId, CommandError> {
         loop {
-            match self.node.topic(name).await {
+            match Box::pin(self.handle.learn_cell()).await.and(self.node.topic(name).await) {
                 Err(CommandError::NotProposed | CommandError::Unknown) => {
                     sleep(PUBLISH_REFUSED_PAUSE).await;
                 }
@@ -363,6 +374,7 @@ pub struct Receipt {
     receipt: publish::RawReceipt,
     id: EventId,
     topic: &'static str,
+    other_cell: Option<u16>,
 }
 
 impl Receipt {
@@ -377,13 +389,18 @@ impl Future for Receipt {
 
     fn poll(mut self: Pin<&mut Self>, ctx: &mut Context<'_>) -> Poll<Self::Output> {
         let result = Pin::new(&mut self.receipt).poll(ctx);
-        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?)))
+        result.map(|stored| Ok(published(self.id.clone(), self.topic, stored?, self.other_cell)))
     }
 }
 
-fn published<T>(id: EventId, topic: T, stored: StoredEvent) -> Published<T> {
+fn published<T>(
+    id: EventId,
+    topic: T,
+    stored: StoredEvent,
+    other_cell: Option<u16>,
+) -> Published<T> {
     let StoredEvent { position: EventPosition { partition, offset }, is_duplicate } = stored;
-    Published { id, topic, partition, offset, is_duplicate }
+    Published { id, topic, partition, offset, is_duplicate, other_cell }
 }
 
 /// Encoded key and content of an event. The thread's next event reuses the buffers.

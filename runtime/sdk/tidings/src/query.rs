@@ -7,12 +7,13 @@ use thiserror::Error;
 use tidings_types::name::GroupName;
 use tidings_types::offset::Offset;
 
-use crate::event::Event;
+use crate::event::{Event, EventType};
 use crate::publish::{PublishError, Published, Publisher, WaitError};
 use crate::service::Service;
 use crate::state::{self, Stateful, UnreadableState};
 
 pub use tidings_node::handle::keyed_state::ReadStateError;
+pub use tidings_types::cell::ForeignKey;
 
 /// Why [`Publisher::state`] or [`Publisher::ask_state`] has no state to return.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -117,10 +118,23 @@ impl Publisher {
         if self.is_in_worker {
             return Err(StateError::AskedByHandler { group: S::GROUP });
         }
+        let key = event.key().to_string();
+        self.check_owner(S::GROUP, event, &key).await?;
         let published = self.publish(event).await?;
         self.wait_for(S::GROUP, &published, timeout).await?;
-        let key = event.key().to_string();
         self.read_state::<S>(key, Some(published)).await
+    }
+
+    /// Fails if another cell owns the key of this event.
+    async fn check_owner<E: Event>(
+        &self,
+        group: &'static str,
+        _: &E,
+        key: &str,
+    ) -> Result<(), StateError> {
+        self.topic_of(&EventType::of::<E>()).await?;
+        let owned = self.handle.check_key(E::TOPIC, key.as_bytes(), "");
+        owned.map_err(|foreign| StateError::Read { group, source: foreign.into() })
     }
 
     async fn read_state<S: Service + Stateful>(

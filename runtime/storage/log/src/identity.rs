@@ -28,7 +28,7 @@ use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
 /// Format version of all files in the directory. Other versions are refused.
-pub const FORMAT: u32 = 13;
+pub const FORMAT: u32 = 14;
 const MAGIC: u32 = 0x4E44_4954; // "TIDN"
 
 /// Owner of a data directory.
@@ -171,7 +171,7 @@ mod tests {
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x0d\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x0e\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
@@ -183,12 +183,12 @@ mod tests {
             [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(13, len)).unwrap_err();
+            let refused = IdentityFile::decode(&with_format(14, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (12, 88), (14, 88)] {
+        for (format, len) in [(1, 40), (2, 56), (3, 88), (13, 88), (15, 88)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
-            assert!(matches!(refused, OpenError::OtherVersion { ours: 13, .. }), "{refused}");
+            assert!(matches!(refused, OpenError::OtherVersion { ours: 14, .. }), "{refused}");
         }
         for at in 0..bytes.len() {
             let mut other = bytes.clone();

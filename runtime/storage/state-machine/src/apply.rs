@@ -225,6 +225,8 @@ fn admit_ids(
             state.credentials.iter().filter(|(_, it)| it.permissions.may_publish(topic));
         publishers.fold(0, |seed, (name, _)| xxh3_64_with_seed(name.as_str().as_bytes(), seed))
     };
+    // An event from another cell names its emitter only in its source, which is compared anyway.
+    let emitter = emitter.filter(|_| state.lineage(records.topic).is_none());
     state.recent_ids.admit((records, emitter), (first, state.ts_ms), share)
 }
 

@@ -10,17 +10,19 @@ use thiserror::Error;
 use tidings_types::codec;
 use tidings_types::erasure::ALL_ERASURES_BYTES_MAX;
 use tidings_types::limits::{
-    ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
-    CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX, ID_BYTES_MAX,
-    INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX, PRODUCER_RESULTS_KEPT,
-    PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX, SOURCES_MAX,
-    TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX, WAITING_IDS_MAX,
+    ALL_BOOKMARKS_BYTES_MAX, ALL_REQUESTS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX,
+    ALL_TYPES_MAX, CHECKPOINT_BYTES_MAX, CREDENTIALS_MAX, DUPLICATE_WINDOW_IDS_MAX, GROUPS_MAX,
+    ID_BYTES_MAX, INSTANCES_MAX, NAME_BYTES_MAX, PERMISSIONS_MAX, POISON_EVENTS_MAX,
+    PRODUCER_RESULTS_KEPT, PRODUCERS_MAX, PURGE_POINTS_MAX, REDRIVEN_BYTES_MAX, SCHEDULES_MAX,
+    SOURCES_MAX, TICK_EVENT_BYTES_MAX, TIMING_BYTES_MAX, TOPIC_SPANS_MAX, TOPICS_MAX,
+    WAITING_IDS_MAX,
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::KNOWN_ID_BYTES;
+use crate::lineage::EARLIER_BRANCHES_MAX;
 use crate::losses::LOSSES_MAX;
 use crate::quota::{FAILED_MESSAGE_BYTES_MAX, Quota};
 use crate::readers::Readers;
@@ -61,6 +63,7 @@ const _: () = assert!(
         + ALL_SUBSCRIPTIONS_MAX * 2 * FIELDS_BYTES
         + UNSETTLED_EVENTS_BUDGETED * UNSETTLED_EVENT_BYTES
         + POISON_EVENTS_MAX * FIELDS_BYTES
+        + ALL_BOOKMARKS_BYTES_MAX
         + SOURCES_MAX * (FIELDS_BYTES + ID_BYTES_MAX)
         + SCHEDULES_MAX
             * (2 * FIELDS_BYTES + NAME_BYTES_MAX + 2 * TIMING_BYTES_MAX + TICK_EVENT_BYTES_MAX)
@@ -69,6 +72,7 @@ const _: () = assert!(
             * (4 * FIELDS_BYTES
                 + 2 * NAME_BYTES_MAX
                 + (PURGE_POINTS_MAX + 1) * END_BYTES
+                + (EARLIER_BRANCHES_MAX + 1) * END_BYTES
                 + TOPIC_SPANS_MAX * SPAN_BYTES)
         + CREDENTIALS_MAX
             * (4 * FIELDS_BYTES + (1 + PERMISSIONS_MAX) * (2 * LENGTH_BYTES + NAME_BYTES_MAX))
@@ -105,7 +109,7 @@ impl StateMachine {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let unsound = |what| DecodeError::Unsound { what };
         let mut state: Self = codec::decode_checkpoint(bytes)?;
-        if !state.topics.restore(state.ts_ms) {
+        if !state.topics.restore(state.ts_ms) || state.cell().is_some_and(|cell| !cell.is_valid()) {
             return Err(unsound("topics"));
         }
         if !state.producers.restore() {
@@ -197,7 +201,7 @@ mod tests {
     /// change together with the format of the data directory.
     #[test]
     fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 322]);
+        assert_eq!(StateMachine::new().encode(), [0; 331]);
         assert_eq!(sample().digest(), 0xeb3dd7c598374948);
     }
 

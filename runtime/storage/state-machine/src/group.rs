@@ -416,6 +416,7 @@ impl Group {
             subscription.snapshot(topic, topics.end(topic))
         };
         let named = |&topic: &TopicId| Some((topic, topics.get(topic)?.name.clone()));
+        let filtered = |&topic: &TopicId| Some((topic, topics.cell_filter(topic, &self.name)?));
         GroupSnapshot {
             group,
             name: self.name.clone(),
@@ -433,6 +434,7 @@ impl Group {
                 .collect(),
             is_paused: self.is_paused,
             timer_topic: self.timer_topic(topics),
+            cell_filters: self.subscriptions.keys().filter_map(filtered).collect(),
         }
     }
 

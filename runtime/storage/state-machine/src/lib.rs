@@ -30,11 +30,15 @@ mod dead_letters;
 
 mod spans;
 
+mod lineage;
+
 mod topics;
 
 mod purge_points;
 
 mod producers;
+
+mod sources;
 
 mod ancestry;
 
@@ -63,6 +67,8 @@ mod instances;
 mod schemas;
 
 mod state;
+
+mod cells;
 
 mod shares;
 
@@ -111,6 +117,9 @@ mod duplicates_test;
 mod sources_test;
 
 #[cfg(test)]
+mod cells_test;
+
+#[cfg(test)]
 mod requests_test;
 
 #[cfg(test)]
@@ -140,11 +149,13 @@ mod wipes_test;
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use instances::{Credentials, Instance};
+pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;
 pub use request_table::Answer;
 pub use retention::{Expired, HeldBack};
 pub use schedule::ScheduledTotals;
+pub use sources::Source;
 pub use state::StateMachine;
 pub use totals::StateTotals;
 pub use view::{EventState, GroupView, RetryingEventView, SubscriptionView, TopicView};

@@ -280,10 +280,10 @@ impl Model {
         if duplicates.is_empty() {
             return Ok((offsets, duplicates));
         }
-        for (idx, (event, check)) in (0..).zip(records.events_with_checks()) {
+        for (idx, event) in (0..).zip(records.events().flatten()) {
             let duplicate = duplicates.iter_mut().find(|duplicate| duplicate.idx == idx);
             match (self.original(records.topic, event.id()), duplicate) {
-                _ if check == DuplicateCheck::Off => {}
+                _ if event.check == DuplicateCheck::Off => {}
                 (Some(original), Some(duplicate)) => duplicate.original = original,
                 (Some(own), None) if offsets.contains(Offset::new(own)) => {}
                 _ => return Err(Refused::ResultExpired { sequence: records.sequence }),
@@ -296,8 +296,8 @@ impl Model {
     fn accept_chosen(&mut self, at: u32, records: &Records, first: u64) -> Answer {
         let (topic, mut end) = (records.topic, first);
         let (mut duplicates, mut events, mut n_skipped) = (Vec::new(), Vec::new(), 0);
-        for (idx, (event, check)) in (0..).zip(records.events_with_checks()) {
-            let n_bytes = event.encoded_bytes() as u32;
+        for (idx, event) in (0..).zip(records.events().flatten()) {
+            let (n_bytes, check) = (event.encoded_bytes() as u32, event.check);
             match self.original(topic, event.id()).filter(|_| check != DuplicateCheck::Off) {
                 Some(original) => duplicates.push(Duplicate { idx, original }),
                 None => {
@@ -569,6 +569,7 @@ impl Model {
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
+            Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
             Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")
@@ -1226,6 +1227,7 @@ impl Model {
                 .collect(),
             is_paused: group.is_paused,
             timer_topic: None,
+            cell_filters: BTreeMap::new(),
         }
     }
 

@@ -48,14 +48,10 @@ pub(crate) struct RecentIds {
 }
 
 impl Fingerprint {
-    fn of(
-        (records, emitter): (&Records, Option<GroupId>),
-        event: &Event,
-        check: DuplicateCheck,
-    ) -> Option<Self> {
+    fn of((records, emitter): (&Records, Option<GroupId>), event: &Event) -> Option<Self> {
         let content = [event.kind().as_bytes(), event.key(), event.payload()];
         let time = event.time_ms.to_le_bytes();
-        let (content, time): (&[&[u8]], &[u8]) = match check {
+        let (content, time): (&[&[u8]], &[u8]) = match event.check {
             DuplicateCheck::Off => return None,
             DuplicateCheck::Id => (&[], &[]),
             DuplicateCheck::Content => (&content, &[]),
@@ -63,7 +59,7 @@ impl Fingerprint {
         };
         let (id, source) = (event.id().as_bytes(), event.header(SOURCE).unwrap_or_default());
         let fields = [id, source.as_bytes(), time].into_iter().chain(content.iter().copied());
-        let hash = fields.fold(check as u64, |seed, field| xxh3_64_with_seed(field, seed));
+        let hash = fields.fold(event.check as u64, |seed, field| xxh3_64_with_seed(field, seed));
         let (topic, is_scheduled) = (records.topic, records.is_scheduled());
         Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, emitter, hash })
     }
@@ -82,8 +78,8 @@ impl RecentIds {
         if !records.has_duplicate_checks() {
             return duplicates;
         }
-        for (idx, (event, check)) in (0_u32..).zip(records.events_with_checks()) {
-            let Some(fingerprint) = Fingerprint::of((records, emitter), &event, check) else {
+        for (idx, event) in (0_u32..).zip(records.events().flatten()) {
+            let Some(fingerprint) = Fingerprint::of((records, emitter), &event) else {
                 continue;
             };
             if let Some(original) = self.original(&fingerprint, now_ms) {
@@ -124,8 +120,8 @@ impl RecentIds {
             return Some(duplicates);
         }
         let mut next = offsets.first;
-        for (idx, (event, check)) in (0_u32..).zip(records.events_with_checks()) {
-            if let Some(fingerprint) = Fingerprint::of((records, None), &event, check) {
+        for (idx, event) in (0_u32..).zip(records.events().flatten()) {
+            if let Some(fingerprint) = Fingerprint::of((records, None), &event) {
                 let original = self.original(&fingerprint, now_ms)?;
                 if original != next.get() || !offsets.contains(next) {
                     duplicates.push(Duplicate { idx, original });

@@ -3,9 +3,10 @@
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::SOURCES_MAX;
+use tidings_types::limits::{ALL_BOOKMARKS_BYTES_MAX, SOURCES_MAX};
 
 use crate::naive_test::records;
+use crate::sources::{Source, Sources};
 use crate::state::StateMachine;
 use crate::support_test::{TOPIC, command, with_events};
 
@@ -17,7 +18,10 @@ fn append(
 ) -> Result<CommandReply, Refused> {
     let sections = topics.iter().map(|&it| records(it, 2, ProducerId::NONE, Sequence::new(0)));
     let (source, sections) = (source.to_owned(), sections.collect());
-    command(state, Command::AppendFromSource { source, after, through, sections })
+    command(
+        state,
+        Command::AppendFromSource { source, after, through, bookmarks: [].into(), sections },
+    )
 }
 
 fn position_and_end(state: &StateMachine) -> (u64, u64) {
@@ -62,4 +66,20 @@ fn known_sources_go_on_at_the_limit() {
     }
     assert_eq!(append(&mut state, ("shop", 0, 1), &[TOPIC]), Err(Refused::TooManySources));
     append(&mut state, ("0", 1, 2), &[TOPIC]).unwrap();
+}
+
+#[test]
+fn bookmarks_are_replaced_one_by_one_within_their_limit() {
+    let mut sources = Sources::default();
+    let mut set = |part, n_bytes| {
+        let bookmarks = [(part, vec![0; n_bytes].into())].into();
+        sources.advance("shop".to_owned(), Source { position: 1, bookmarks })
+    };
+    let half = ALL_BOOKMARKS_BYTES_MAX / 2;
+    assert_eq!(
+        [set(0, half), set(0, half), set(1, half), set(1, 3)],
+        [Ok(()), Ok(()), Err(Refused::TooManySources), Ok(())]
+    );
+    let sizes = sources.get("shop").unwrap().bookmarks.values().map(|it| it.len());
+    assert_eq!(sizes.collect::<Vec<_>>(), [half, 3]);
 }

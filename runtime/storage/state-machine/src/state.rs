@@ -28,6 +28,7 @@ use crate::recent_ids::RecentIds;
 use crate::request_table::RequestTable;
 use crate::schedule::{Schedule, ScheduledTotals};
 use crate::schemas::Schemas;
+use crate::sources::{Source, Sources};
 use crate::topics::Topics;
 
 /// The state machine. Equal entries in equal order give equal states.
@@ -42,7 +43,7 @@ pub struct StateMachine {
     pub(crate) producers: Producers,
     pub(crate) recent_ids: RecentIds,
     /// The position in each source outside the cluster, up to which its events are stored.
-    pub(crate) sources: Arc<BTreeMap<String, u64>>,
+    pub(crate) sources: Sources,
     pub(crate) requests: RequestTable,
     /// `None` unless the cluster was restored or recovered.
     pub(crate) ancestry: Option<Arc<Ancestry>>,
@@ -115,7 +116,12 @@ impl StateMachine {
 
     /// The position up to which the events of a source are stored; 0 for an unknown source.
     pub fn source_position(&self, source: &str) -> u64 {
-        self.sources.get(source).copied().unwrap_or_default()
+        self.sources.get(source).map_or(0, |it| it.position)
+    }
+
+    /// The position of a source with its bookmarks.
+    pub fn source(&self, name: &str) -> Source {
+        self.sources.get(name).cloned().unwrap_or_default()
     }
 
     /// Whether this group exists, and these permissions do not cover it.

@@ -5,14 +5,16 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::{Cell, SENDER_PREFIX};
 use tidings_types::credential::TopicPattern;
-use tidings_types::effect::OffsetRange;
+use tidings_types::effect::{CellFilter, OffsetRange};
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
-use tidings_types::name::{CredentialName, TopicName, topics_shown_as};
+use tidings_types::name::{CredentialName, GroupName, TopicName, topics_shown_as};
 use tidings_types::offset::Offset;
 use tidings_types::retention::TopicRetention;
 
+use crate::lineage::Lineage;
 use crate::spans::Spans;
 
 /// A topic with the events `start..end`.
@@ -27,6 +29,8 @@ pub(crate) struct Topic {
     pub(crate) n_removed: u64,
     /// The credential towards whose share it counts.
     pub(crate) creator: Option<CredentialName>,
+    /// `None` unless the topic is shared with other cells.
+    pub(crate) lineage: Option<Box<Lineage>>,
 }
 
 /// All topics.
@@ -35,6 +39,8 @@ pub(crate) struct Topics {
     by_id: BTreeMap<TopicId, Topic>,
     /// The last assigned id.
     last: TopicId,
+    /// The cell that decides which keys of the shared topics are handled here.
+    pub(crate) cell: Option<Cell>,
     #[serde(skip)]
     by_name: Arc<BTreeMap<TopicName, TopicId>>,
 }
@@ -101,9 +107,38 @@ impl Topics {
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);
         assert!(before.is_none(), "checked by the caller");
         let (start, end, retention, spans) = Default::default();
-        self.by_id
-            .insert(id, Topic { name, start, end, retention, spans, n_removed: 0, creator: None });
+        self.by_id.insert(
+            id,
+            Topic {
+                name,
+                start,
+                end,
+                retention,
+                spans,
+                n_removed: 0,
+                creator: None,
+                lineage: None,
+            },
+        );
         id
+    }
+
+    /// The events of a topic that a group gets; `None` if it gets all.
+    pub(crate) fn cell_filter(&self, topic: TopicId, group: &GroupName) -> Option<CellFilter> {
+        let (cell, Topic { name, lineage, .. }) = (self.cell?, self.get(topic)?);
+        if lineage.is_some() && group.as_str().strip_prefix(SENDER_PREFIX) == Some(name.as_str()) {
+            return Some(CellFilter::PublishedHere);
+        }
+        // Each cell makes the ticks of a service, and one cell handles them.
+
+        (lineage.is_some() || group.is_tick_topic(name)).then_some(CellFilter::OwnedBy(cell))
+    }
+
+    /// Begins a new branch of each shared topic.
+    pub(crate) fn fork_lineages(&mut self, wall_ms: u64) {
+        for Topic { lineage, end, .. } in self.by_id.values_mut() {
+            lineage.iter_mut().for_each(|lineage| lineage.fork(*end, wall_ms));
+        }
     }
 
     /// Notes the creator of all topics that are newer than `last`.

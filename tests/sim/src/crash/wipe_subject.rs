@@ -75,7 +75,13 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
     }
     let publish = |after| {
         let sections = vec![batch(&KEYS).finish(TOPIC, ProducerId::NONE, Sequence::new(0))];
-        Command::AppendFromSource { source: "test".to_owned(), after, through: after + 1, sections }
+        Command::AppendFromSource {
+            source: "test".to_owned(),
+            after,
+            through: after + 1,
+            bookmarks: [].into(),
+            sections,
+        }
     };
     execute(node, publish(0))?;
     execute(node, Command::Checkpoint)?;

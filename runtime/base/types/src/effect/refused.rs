@@ -2,16 +2,17 @@
 
 use thiserror::Error;
 
+use crate::cell::{CellConflict, ForeignKey};
 use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
 use crate::disk_share::{DiskShares, Holder};
 use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
-    ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, CREDENTIAL_INSTANCES_MAX,
-    CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX, GROUP_SUBSCRIPTIONS_MAX,
-    GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX, PERMISSIONS_MAX,
-    SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
+    ALL_BOOKMARKS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
+    CREDENTIAL_INSTANCES_MAX, CREDENTIALS_MAX, DEAD_LETTER_BYTES_MAX, GROUP_PATTERNS_MAX,
+    GROUP_SUBSCRIPTIONS_MAX, GROUP_TYPES_MAX, GROUPS_MAX, INSTANCES_MAX, OWNER_SCHEMA_BYTES_MAX,
+    PERMISSIONS_MAX, SCHEMA_BYTES_MAX, SOURCES_MAX, TOPIC_SCHEDULED_BYTES_MAX, TOPICS_MAX,
 };
 use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
@@ -212,7 +213,7 @@ pub enum Refused {
     /// Another reader has stored events of the source, or this batch was stored before.
     #[error("the batch does not continue its source, which is at position {position}")]
     SourceMoved { position: u64 },
-    #[error("limit of {SOURCES_MAX} sources reached")]
+    #[error("limit of {SOURCES_MAX} sources, or of {} MiB for their positions, reached", ALL_BOOKMARKS_BYTES_MAX >> 20)]
     TooManySources,
     #[error(transparent)]
     Cron(Box<ScheduleRefused>),
@@ -222,6 +223,10 @@ pub enum Refused {
         ALL_ERASURES_BYTES_MAX >> 10
     )]
     TooManyErasures,
+    #[error(transparent)]
+    Cell(Box<CellConflict>),
+    #[error(transparent)]
+    ForeignKey(ForeignKey),
 }
 
 impl DiskShares {
@@ -288,6 +293,8 @@ impl Refused {
             | Self::InstanceClosed
             | Self::Forbidden(_)
             | Self::Cron(_)
+            | Self::Cell(_)
+            | Self::ForeignKey(_)
             | Self::HistoryPurged { .. }
             | Self::NotOnlyPayload
             | Self::DeadLetterTooLarge { .. }

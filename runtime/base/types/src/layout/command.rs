@@ -12,6 +12,7 @@ pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
 use super::erasure_scope::ErasureScope;
 use super::scheduled::{ScheduleKey, ScheduledRef};
+use crate::cell::CellSettings;
 use crate::codec;
 use crate::credential::{Credential, Permissions, Verifier};
 use crate::cron::{ScheduleChange, ScheduleRequest};
@@ -261,6 +262,8 @@ pub enum Command {
         after: u64,
         /// The new position, which must be higher.
         through: u64,
+        /// The reader's new notes on parts of the source, such as its offset in each partition. Other parts keep theirs.
+        bookmarks: BTreeMap<u32, Bytes>,
         /// Records sections, which may be marked as scheduled. It must be the last field: the log reads them from
         /// the end of the command.
         sections: Vec<Bytes>,
@@ -288,6 +291,12 @@ pub enum Command {
     ReportWipes {
         /// Every member of the cluster, with the last entry that its wipes have covered.
         wiped: BTreeMap<NodeId, LogIndex>,
+    },
+    /// Makes the cluster a [cell](crate::cell), or adds shared topics to it. Repeating it changes nothing.
+    JoinCells {
+        settings: CellSettings,
+        /// A random number. Other cells tell the events of a newly shared topic from all other events by it.
+        seed: u64,
     },
 }
 

@@ -187,7 +187,14 @@ fn publishing() -> impl Strategy<Value = Command> {
     prop_oneof![
         content().prop_map(|records| Command::Schedule { records }),
         (any::<(String, u64, u64)>(), content()).prop_map(|((source, after, through), section)| {
-            Command::AppendFromSource { source, after, through, sections: vec![section.into()] }
+            let bookmarks = [(7, section.clone().into())].into();
+            Command::AppendFromSource {
+                source,
+                after,
+                through,
+                bookmarks,
+                sections: vec![section.into()],
+            }
         }),
         (group(), prop::collection::vec(content(), 0..3), content()).prop_map(
             |(group, index_keys, records)| Command::FireTimers { group, index_keys, records }
@@ -406,6 +413,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::Erase { .. } => 42,
         Command::ShrinkTopics(_) => 43,
         Command::ReportWipes { .. } => 44,
+        Command::JoinCells { .. } => 45,
     }
 }
 

@@ -39,8 +39,6 @@ const EVENTS_BYTES_MAX: usize = SECTION_BYTES_MAX - RECORDS_HEADER_BYTES;
 const CODEC_AT: usize = 32;
 const CODEC_NONE: u8 = 0;
 const CODEC_LZ4: u8 = 1;
-/// Position of the [`DuplicateCheck`] in an event.
-const DUPLICATE_CHECK_AT: usize = EVENT_FIXED_BYTES - 2;
 /// Flag: some events have a [`DuplicateCheck`]. Without it, the state machine reads only the header.
 pub const FLAG_DUPLICATE_CHECKS: u8 = 1;
 /// Flag: each event is appended to the topic later, at its time. Until then it is
@@ -346,16 +344,6 @@ impl Records {
         Events { rest: self.uncompressed().cloned() }
     }
 
-    /// The events with their checks. Stops at the first malformed event.
-    pub fn events_with_checks(&self) -> impl Iterator<Item = (Event, DuplicateCheck)> {
-        let (events, mut at) = (self.uncompressed().cloned().unwrap_or_default(), 0);
-        self.events().flatten().map(move |event| {
-            let number = events.get(at + DUPLICATE_CHECK_AT).copied().unwrap_or_default();
-            at += event.encoded_bytes();
-            (event, DuplicateCheck::from_number(number))
-        })
-    }
-
     /// A new, uncompressed section with a run of `n_events` consecutive events. `bytes` counts from the first event
     /// of this section.
     ///
@@ -440,6 +428,7 @@ struct EventHead {
     body_bytes: usize,
     key_hash: u64,
     time_ms: u64,
+    check: DuplicateCheck,
     /// Where the id, the type, the key and the headers end in the body.
     ends: [u32; 4],
 }
@@ -453,13 +442,12 @@ impl EventHead {
         let (key_hash, time_ms) = (fixed.get_u64_le(), fixed.get_u64_le());
         let lengths = (fixed.get_u8(), fixed.get_u8(), fixed.get_u16_le(), fixed.get_u16_le());
         let body = bytes.get(EVENT_FIXED_BYTES..encoded_bytes).ok_or(TOO_SHORT)?;
-        Self::new(key_hash, time_ms, lengths, body)
+        Self::new((key_hash, time_ms, fixed.get_u8()), lengths, body)
     }
 
     #[inline]
     fn new(
-        key_hash: u64,
-        time_ms: u64,
+        (key_hash, time_ms, check): (u64, u64, u8),
         (id, kind, key, headers): PartLengths,
         body: &[u8],
     ) -> Result<Self, Malformed> {
@@ -475,13 +463,17 @@ impl EventHead {
             return Err(Malformed { what: "event", why: "id or type is not UTF-8" });
         }
         let ends = [id_end, kind_end, key_end, headers_end];
-        Ok(Self { body_bytes: body.len(), key_hash, time_ms, ends })
+        let check = DuplicateCheck::from_number(check);
+        Ok(Self { body_bytes: body.len(), key_hash, time_ms, check, ends })
     }
 
     /// The event with the body that was validated.
     fn with_body(self, body: Bytes) -> Event {
-        let Self { key_hash, time_ms, ends: [id_end, kind_end, key_end, headers_end], .. } = self;
-        Event { key_hash, time_ms, id_end, kind_end, key_end, headers_end, body }
+        let Self {
+            key_hash, time_ms, check, ends: [id_end, kind_end, key_end, headers_end], ..
+        } = self;
+        let id_end = id_end as u8; // It was read from a field of this width.
+        Event { key_hash, time_ms, check, id_end, kind_end, key_end, headers_end, body }
     }
 }
 
@@ -496,7 +488,9 @@ pub struct Event {
     pub key_hash: u64,
     /// The publisher's wall time in milliseconds since 1970.
     pub time_ms: u64,
-    id_end: u32,
+    /// The check with which it was published.
+    pub check: DuplicateCheck,
+    id_end: u8,
     kind_end: u32,
     key_end: u32,
     headers_end: u32,
@@ -518,16 +512,17 @@ impl Event {
     }
 
     pub fn id(&self) -> &str {
-        str::from_utf8(self.part(0, self.id_end)).expect("validated by EventHead")
+        str::from_utf8(self.part(0, u32::from(self.id_end))).expect("validated by EventHead")
     }
 
     pub fn kind(&self) -> &str {
-        str::from_utf8(self.part(self.id_end, self.kind_end)).expect("validated by EventHead")
+        str::from_utf8(self.part(u32::from(self.id_end), self.kind_end))
+            .expect("validated by EventHead")
     }
 
     /// Whether the event has this type. This is faster than a comparison with [`kind`](Self::kind).
     pub fn is_kind(&self, kind: &str) -> bool {
-        self.part(self.id_end, self.kind_end) == kind.as_bytes()
+        self.part(u32::from(self.id_end), self.kind_end) == kind.as_bytes()
     }
 
     /// Empty if the event has no key.
@@ -591,12 +586,12 @@ impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         // Each length was read from a field of this width.
         let lengths: PartLengths = (
-            self.id_end as u8,
-            (self.kind_end - self.id_end) as u8,
+            self.id_end,
+            (self.kind_end - u32::from(self.id_end)) as u8,
             (self.key_end - self.kind_end) as u16,
             (self.headers_end - self.key_end) as u16,
         );
-        (self.key_hash, self.time_ms, lengths, &self.body).serialize(serializer)
+        ((self.key_hash, self.time_ms, self.check as u8), lengths, &self.body).serialize(serializer)
     }
 }
 
@@ -608,8 +603,8 @@ impl<'de> Deserialize<'de> for Event {
         #[derive(Deserialize)]
         struct Body(#[serde(deserialize_with = "crate::codec::shared_bytes")] Bytes);
 
-        let (key_hash, time_ms, lengths, Body(body)) = Deserialize::deserialize(deserializer)?;
-        let head = EventHead::new(key_hash, time_ms, lengths, &body).map_err(D::Error::custom)?;
+        let (fields, lengths, Body(body)) = Deserialize::deserialize(deserializer)?;
+        let head = EventHead::new(fields, lengths, &body).map_err(D::Error::custom)?;
         Ok(head.with_body(body))
     }
 }
@@ -652,7 +647,7 @@ mod tests {
         };
         let whole = Records::parse(section(0)).unwrap();
         assert!(whole.has_duplicate_checks());
-        assert!(whole.events_with_checks().map(|(_, check)| check).eq(checks));
+        assert!(whole.events().map(|event| event.unwrap().check).eq(checks));
         assert_eq!(whole.run(events[0].encoded_bytes()..whole.events_bytes(), 2), section(1));
     }
 

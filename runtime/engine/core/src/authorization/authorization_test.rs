@@ -228,6 +228,7 @@ fn an_instance_runs_only_its_own_commands() {
             source: "shop".to_owned(),
             after: 0,
             through: 1,
+            bookmarks: [].into(),
             sections: Vec::new(),
         },
         Command::RemoveScheduled {

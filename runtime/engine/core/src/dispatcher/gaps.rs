@@ -2,6 +2,8 @@
 //!
 //! A group reads no further until those acks are committed. The next leader may still have the removed events, and would
 //! otherwise deliver an old event of a key after a newer one was handled. All gaps of a read share one commit.
+//!
+//! The events that a cell leaves to other cells are acked in the same way. Every leader skips them, so nothing waits.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -48,7 +50,11 @@ impl Gaps {
         }
     }
 
-    pub(super) fn propose(&mut self, step: &mut StepContext<'_>) {
+    pub(super) fn propose(
+        &mut self,
+        pending: fn(Acks) -> PendingProposal,
+        step: &mut StepContext<'_>,
+    ) {
         if self.wake_ms().is_none_or(|at_ms| step.now_ms < at_ms) {
             return;
         }
@@ -57,7 +63,7 @@ impl Gaps {
                 let acks = Acks { group: step.group, topic, ranges, failed_attempts: Vec::new() };
                 let body = acks.encode();
                 self.n_in_flight += 1;
-                step.propose(PendingProposal::Gaps(acks), body);
+                step.propose(pending(acks), body);
             }
         }
     }

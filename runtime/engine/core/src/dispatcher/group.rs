@@ -109,6 +109,7 @@ impl GroupDispatcher {
             self.members.forget_topic(topic);
         }
         self.scheduler.types.set_topics(&snapshot.topic_names);
+        self.scan.cell_filters.clone_from(&snapshot.cell_filters);
         snapshot.subscriptions.iter().for_each(|it| self.scan.add_subscription(it));
         snapshot.redriven.iter().for_each(|dead_letter| self.scheduler.add_redriven(dead_letter));
         self.is_paused = snapshot.is_paused;
@@ -210,6 +211,7 @@ impl GroupDispatcher {
                 step,
             ),
             PendingProposal::Gaps(_) => self.gaps.proposal_applied(),
+            PendingProposal::Filtered(_) => self.scan.filtered.proposal_applied(),
             PendingProposal::Timers => self.timers.iter_mut().for_each(Timers::proposal_applied),
         }
     }
@@ -225,6 +227,7 @@ impl GroupDispatcher {
                 self.commits.proposal_lost(&keys, &mut self.scheduler, now_ms)
             }
             PendingProposal::Gaps(acks) => self.gaps.proposal_lost(acks, now_ms),
+            PendingProposal::Filtered(acks) => self.scan.filtered.proposal_lost(acks, now_ms),
             PendingProposal::Timers => {
                 self.timers.iter_mut().for_each(|it| it.proposal_lost(now_ms))
             }
@@ -294,7 +297,7 @@ impl GroupDispatcher {
         let events = self.scheduler.events();
         let is_quota_full = self.outcome_queue.is_quota_full();
         let n_stuck = if is_quota_full { events.count(Stage::DeadLettering) } else { 0 };
-        events.n_delivered() == n_stuck && self.gaps.is_empty()
+        events.n_delivered() == n_stuck && self.gaps.is_empty() && self.scan.filtered.is_empty()
     }
 
     /// For how long the group has nothing to do; `None` if time alone brings no work.
@@ -368,7 +371,8 @@ impl GroupDispatcher {
         self.scheduler.request_rows(rest.unread, step);
         self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
-        self.gaps.propose(step);
+        self.gaps.propose(PendingProposal::Gaps, step);
+        self.scan.filtered.propose(PendingProposal::Filtered, step);
         self.update_pauses(step);
         // A member that is not connected gets this when it resumes.
         for (member_idx, batches) in self.scheduler.take_confirmations() {
@@ -430,6 +434,7 @@ impl GroupDispatcher {
             .chain(self.scheduler.row_wake_ms())
             .chain(self.commits.wake_ms())
             .chain(self.gaps.wake_ms())
+            .chain(self.scan.filtered.wake_ms())
             .chain(self.outcome_queue.wakes_ms().into_iter().flatten())
             .chain(self.scheduler.waits_for_memory().then_some(now_ms + MEMORY_CHECK_MS))
             .chain(self.is_reported_full.then_some(now_ms + FULL_CHECK_MS));

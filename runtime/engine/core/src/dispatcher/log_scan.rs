@@ -8,7 +8,7 @@ use std::mem;
 use std::ops::Range;
 
 use tidings_log::Block;
-use tidings_types::effect::{Accepted, OffsetRange, SubscriptionSnapshot};
+use tidings_types::effect::{Accepted, CellFilter, OffsetRange, SubscriptionSnapshot};
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::{Event, Events, Records};
@@ -52,6 +52,9 @@ pub(super) struct LogScan {
     behind: BTreeSet<TopicId>,
     n_reads_in_flight: usize,
     fetched_bytes: usize,
+    pub(super) cell_filters: BTreeMap<TopicId, CellFilter>,
+    /// The events that these filters have left out, until their acks are committed.
+    pub(super) filtered: Gaps,
 }
 
 impl LogScan {
@@ -91,7 +94,11 @@ impl LogScan {
         while self.behind.is_empty() {
             let &(_, topic) = self.fetched.first()?;
             if let Some(scanned) = self.change(topic, |subscription| subscription.scan(step))? {
-                return Some(scanned);
+                if self.cell_filters.get(&topic).is_none_or(|it| it.accepts(&scanned.event)) {
+                    return Some(scanned);
+                }
+                let (_, offset) = scanned.at;
+                self.filtered.add(topic, offset..offset.next());
             }
         }
         None

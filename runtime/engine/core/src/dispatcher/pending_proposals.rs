@@ -42,6 +42,8 @@ pub(super) enum PendingProposal {
     Timers,
     /// The acks of offsets without events.
     Gaps(Acks),
+    /// The acks of events that are not meant for the group in this cell.
+    Filtered(Acks),
 }
 
 /// The content of a proposal of the [outcome queue](crate::dispatcher::outcome_queue).

@@ -112,7 +112,7 @@ impl StepContext<'_> {
             PendingProposal::Outcomes(PendingOutcomes::Transaction(_)) => {
                 (SectionKind::Transaction, false)
             }
-            PendingProposal::Gaps(_) => (SectionKind::Acks, false),
+            PendingProposal::Gaps(_) | PendingProposal::Filtered(_) => (SectionKind::Acks, false),
             PendingProposal::Keys { .. } => (SectionKind::KeyTransactions, false),
             PendingProposal::Outcomes(PendingOutcomes::DeadLetter(_)) | PendingProposal::Timers => {
                 (SectionKind::Command, false)

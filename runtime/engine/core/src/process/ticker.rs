@@ -174,7 +174,12 @@ pub(crate) fn plan(
         ScheduleRequest::Declare { group, schedules } => missing(state, group, &schedules)?,
         ScheduleRequest::Set { name, definition } => vec![(name, definition)],
         ScheduleRequest::Run { name } => {
-            return Ok(Some(extra_tick(&name, state.cron_schedule(&name)?, wall_ms)?));
+            let schedule = state.cron_schedule(&name)?;
+            let Definition { group, event, .. } = &schedule.definition;
+            if let Some(cell) = state.cell().filter(|_| group.is_some()) {
+                cell.check_key(event.key.as_bytes()).map_err(Refused::ForeignKey)?;
+            }
+            return Ok(Some(extra_tick(&name, schedule, wall_ms)?));
         }
     };
     let mut schedules = Vec::new();

@@ -1,5 +1,7 @@
 //! The handle of an instance: its questions to the leader, and its readiness.
 
+use std::sync::atomic::Ordering;
+
 use serde::de::DeserializeOwned;
 use tidings_api::CheckInfo;
 use tidings_core::Leader;
@@ -21,6 +23,8 @@ impl NodeHandle {
         let question = Question::View { topics: Clone::clone(&topics), groups };
         let view: ClusterView = self.ask(&question).await?;
         shared.topics.renew(&topics, view.topics);
+        shared.cell.send_replace(view.cell);
+        shared.has_view.store(true, Ordering::Release);
         shared.topics.set_limits(&view.full_schedules, &view.disk_shares);
         shared.metrics.scheduled_events.set(i64::try_from(view.n_scheduled).unwrap_or(i64::MAX));
         shared.uplink.iter().for_each(|uplink| uplink.set_nodes(view.nodes.clone()));

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tidings_state_machine::StateMachine;
 use tidings_store::{Read, Store};
+use tidings_types::cell::ForeignKey;
 use tidings_types::id::GroupId;
 use tidings_types::layout::dead_letter::{DeadLetterKey, DeadLetterRow};
 use tidings_types::layout::row::Row;
@@ -35,6 +36,9 @@ pub enum ReadStateError {
     /// An instance can read only the groups that its credential names.
     #[error("the credential of this instance does not name the group")]
     Forbidden,
+    /// Another cell has the state of the key.
+    #[error(transparent)]
+    ForeignKey(#[from] ForeignKey),
     /// No leader answers, or the store cannot be read.
     #[error("{reason}")]
     Unavailable {
@@ -60,6 +64,7 @@ impl KeyQuery {
     pub(crate) fn resolve(self, state: &StateMachine) -> Result<KeyLookup, ReadStateError> {
         let group = state.group(&self.group).filter(|group| group.state.is_some());
         let group = group.ok_or(ReadStateError::NotStateful)?.id;
+        state.check_key(group, self.key.as_bytes())?;
         let event = self.event.and_then(|(topic, offset)| Some((state.topic_id(&topic)?, offset)));
         let dead_letter =
             event.map(|(topic, offset)| DeadLetterKey { topic, position: offset.into(), offset });
@@ -80,7 +85,7 @@ impl KeyLookup {
     fn read_from(self, store: &Store) -> Result<(LogIndex, KeyReading), ReadStateError> {
         let get = |table, key: Bytes| {
             let Read { applied, value } = store.get(table, &[key]).map_err(unavailable)?;
-            Ok((applied, value.into_iter().flatten().next()))
+            Ok::<_, ReadStateError>((applied, value.into_iter().flatten().next()))
         };
         let (applied, row) = get(Table::State(self.group), self.key)?;
         let Row { version, state, .. } =

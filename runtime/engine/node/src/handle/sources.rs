@@ -3,8 +3,9 @@
 //! A reader asks for the position, reads the events after it, and appends them as a [`SourceBatch`]. After any error
 //! it asks for the position again. Readers need no lock: of two batches after one position, the log refuses the second.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
+use bytes::Bytes;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
@@ -36,6 +37,7 @@ pub struct Destination {
 pub struct SourceBatch {
     after: u64,
     through: u64,
+    bookmarks: BTreeMap<u32, Bytes>,
     sections: Vec<(Destination, RecordsBuilder)>,
     /// For the hash of each key, the index of the last section with that key.
     last_sections: HashMap<u64, usize>,
@@ -51,6 +53,11 @@ impl SourceBatch {
     /// The position of its last event.
     pub const fn through(&self) -> u64 {
         self.through
+    }
+
+    /// Ends the batch at a position, with new bookmarks for some parts of the source. It need not have events.
+    pub fn end_at(&mut self, position: u64, bookmarks: BTreeMap<u32, Bytes>) {
+        (self.through, self.bookmarks) = (position, bookmarks);
     }
 
     /// Adds an event that has passed [`NewEvent::check`], unless the batch is full. An empty batch takes every event.
@@ -111,7 +118,7 @@ impl NodeHandle {
         source: &str,
         batch: SourceBatch,
     ) -> Result<u64, CommandError> {
-        let SourceBatch { after, through, sections: builders, .. } = batch;
+        let SourceBatch { after, through, bookmarks, sections: builders, .. } = batch;
         let mut sections = Vec::with_capacity(builders.len());
         for (Destination { topic, is_scheduled }, mut records) in builders {
             // The state machine would refuse them too, but only after they have taken space in the log.
@@ -122,7 +129,8 @@ impl NodeHandle {
             sections.push(records.finish_compressed(topic));
         }
         let source = source.to_owned();
-        match self.run(Command::AppendFromSource { source, after, through, sections }).await? {
+        let command = Command::AppendFromSource { source, after, through, bookmarks, sections };
+        match self.run(command).await? {
             CommandReply::Appended { n_duplicates } => Ok(n_duplicates),
             _ => Err(CommandError::Unknown),
         }

@@ -33,6 +33,7 @@ use tidings_replica::{
 };
 use tidings_resources::descriptors;
 use tidings_state_machine::StateMachine;
+use tidings_types::cell::{CellConflict, CellSettings};
 use tidings_types::cron::ScheduleRefused;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::command::PoisonEvent;
@@ -80,6 +81,8 @@ pub struct NodeOptions {
     pub services: Vec<ServiceSpec>,
     /// Stores some topics in place of the log.
     pub store: Option<Arc<dyn TopicStore>>,
+    /// The cell to which the cluster belongs, if it shares topics with other clusters.
+    pub cell: Option<CellSettings>,
     /// Triples the heartbeat and election timeouts, for slow or overloaded machines.
     pub relaxed: bool,
     /// Allows [`NodeHandle::advance_time`]. Only for a lone node without a port for instances, because other
@@ -142,6 +145,7 @@ impl NodeOptions {
             instances: None,
             services: Vec::new(),
             store: None,
+            cell: None,
             relaxed: false,
             can_skip_time: false,
             drain_timeout: DRAIN_TIMEOUT,
@@ -207,10 +211,13 @@ pub enum StartError {
     /// The topic had its events here before a broker stored it.
     #[error("this data directory has events of topic {topic}, which a broker should store now")]
     StoredHere { topic: String },
+    /// The data directory belongs to another cell, or cannot become a cell.
+    #[error(transparent)]
+    Cell(#[from] CellConflict),
     /// With a broker each process has its own log, so the state could not follow a partition.
     #[error(
-        "service {group} is stateful, which does not work with [broker]; run it on a cluster of nodes, and \
-         copy the broker's topics with a bridge"
+        "service {group} is stateful, so with [broker] it needs fixed partitions; set broker.cell, for \
+         example to \"1/2\" (docs/cells.md)"
     )]
     StatefulWithBroker { group: String },
     /// With a broker each process has its own log, and would get its own ticks.
@@ -320,6 +327,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     if let Some(clock) = test_clock {
         handle.shared.test_clock.get_or_init(|| clock);
     }
+    join_cells(&handle, options.cell, seed);
     start_monitors(&handle, &threads, options.scrub_interval);
     info!(node = %identity.node, incarnation = identity.incarnation.get(), "node started");
     let port = port.map(|(address, listener)| {
@@ -328,6 +336,12 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     });
     let role = Role::Node { writer, links, port };
     Ok(RunningNode { handle, actors, role, drain_timeout, threads })
+}
+
+/// The command is on its way before a service can have created a topic and published to it.
+fn join_cells(handle: &NodeHandle, settings: Option<CellSettings>, seed: u64) {
+    handle.shared.cell.send_replace(settings.clone());
+    handle.core().spawn(handle.clone().join_cells(settings, seed));
 }
 
 /// Starts the tasks that watch over the resources, the threads and the files of a real node.
@@ -419,7 +433,9 @@ impl StartError {
     pub const fn contradicts_cluster(&self) -> bool {
         matches!(
             self,
-            Self::NoClusterSettings { .. } | Self::Open(OpenError::MustBeReplaced { .. })
+            Self::NoClusterSettings { .. }
+                | Self::Cell(_)
+                | Self::Open(OpenError::MustBeReplaced { .. })
         )
     }
 }
@@ -567,8 +583,9 @@ fn check_membership(options: &NodeOptions, replica: &ReplicaCore) -> Result<(), 
     Ok(())
 }
 
-/// Checks that the data and the services of this node allow topics at a broker, if it has such topics.
+/// Checks that the data and the services of this node suit its cell, or its topics at a broker.
 fn check_topic_store(options: &NodeOptions, state: &StateMachine) -> Result<(), StartError> {
+    state.check_cell(options.cell.as_ref())?;
     let Some(store) = options.store.as_deref() else { return Ok(()) };
     if let Some(topic) = stored_here(store, state) {
         return Err(StartError::StoredHere { topic: topic.into() });

@@ -157,6 +157,8 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         shares: Shares::default(),
         turns: Turns::new(),
         known_readers: KnownReaders::default(),
+        cell: watch::Sender::new(None),
+        has_view: AtomicBool::new(false),
         inbound_room: KeyedSemaphore::new(),
         cluster_time: ClusterTime::default(),
         running: Arc::new(node_parts.running),

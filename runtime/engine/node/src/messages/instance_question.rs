@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tidings_types::cell::CellSettings;
 use tidings_types::disk_share::DiskShares;
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
@@ -54,6 +55,8 @@ pub(crate) struct ClusterView {
     pub(crate) disk_shares: DiskShares,
     /// The topics of the question that exist and that the instance may use.
     pub(crate) topics: Vec<VisibleTopic>,
+    /// The cell, with the shared topics that the instance may use.
+    pub(crate) cell: Option<CellSettings>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -97,6 +97,11 @@ impl BridgeStatus {
         self.lock().set_error(reason, wall_ms);
     }
 
+    /// Shows a remark that needs no action.
+    pub fn set_note(&self, note: &str) {
+        self.lock().info.note = Some(note.to_owned());
+    }
+
     /// Shows a warning in place of the last warning with the same cause. `None` withdraws it.
     pub fn set_warning(&self, cause: &'static str, warning: Option<String>) {
         let mut report = self.lock();

@@ -25,6 +25,12 @@ pub enum ServiceFailure {
         /// The group of the service.
         group: String,
     },
+    /// The cluster has refused the node's settings for cells.
+    #[error("{reason}")]
+    WrongCell {
+        /// The conflict, and how to end it.
+        reason: String,
+    },
     /// The service can run nothing, because handlers block their threads.
     #[error(
         "{group} hangs: its handlers block their threads {SERVICE_HANGS_AFTER:?} beyond their timeouts"

@@ -83,7 +83,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
         return publish_all((&api, &caller), name, id, events).await;
     }
     let event = events.into_iter().next().expect("only a batch can be empty");
-    let published = publish_one((&api, &caller), name, id, event).await?;
+    let published = publish_one((&api, &caller), (name, id), event, wait.is_some()).await?;
     // A request that waits must not hold the memory for bodies.
     drop(body);
     match wait {
@@ -109,9 +109,9 @@ async fn find_topic(api: &Api, name: &TopicName) -> Result<TopicId, Problem> {
 
 async fn publish_one(
     (api, caller): (&Api, &Caller),
-    name: TopicName,
-    topic: TopicId,
+    (name, topic): (TopicName, TopicId),
     request: EventRequest<'_>,
+    wants_reply: bool,
 ) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
@@ -122,6 +122,9 @@ async fn publish_one(
     let checked =
         check_events((api.handle(), caller), (topic, &[event]), |_, problem| problem).await?;
     checked.set_keys(std::slice::from_mut(&mut event));
+    if wants_reply && let Err(foreign) = api.handle().check_key(name.as_str(), event.key, id) {
+        return Err(Problem::new(error_codes::FOREIGN_KEY, foreign.to_string()));
+    }
     caller.count_published(api.handle(), 1).await?;
     let check = request.duplicate_check();
     let result = if request.deliver_at.is_some() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 
-use tidings_types::offset::Offset;
+use tidings_types::offset::{EventPosition, Offset};
 
 use super::BATCH_MESSAGES;
 use crate::message::Message;
@@ -11,7 +11,7 @@ use crate::message::Message;
 const BYTES_MAX: usize = 16 << 20;
 
 /// Messages with their offset, by partition and session.
-pub(super) type Batch = BTreeMap<(u32, u64), Vec<(Offset, Message, ())>>;
+pub(super) type Batch = BTreeMap<(u32, u64), Vec<(Offset, Message, EventPosition)>>;
 
 /// Collects the next batch.
 #[derive(Default)]
@@ -36,7 +36,8 @@ impl Buffer {
 
     /// Ignores a repeat of the partition's last message. The client pauses all partitions for a rebalance,
     /// and may redeliver that message when it resumes.
-    pub(super) fn push(&mut self, partition: u32, offset: Offset, message: Message) {
+    pub(super) fn push(&mut self, message: Message) {
+        let at @ EventPosition { partition, offset } = message.at;
         let session = self.sessions.entry(partition).or_default();
         let current = (offset, message.time_ms);
         if session.last.replace(current) == Some(current) {
@@ -44,7 +45,7 @@ impl Buffer {
         }
         self.n_messages += 1;
         self.n_bytes += message.payload.len();
-        self.batch.entry((partition, session.id)).or_default().push((offset, message, ()));
+        self.batch.entry((partition, session.id)).or_default().push((offset, message, at));
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -70,7 +71,11 @@ mod tests {
     use super::*;
 
     fn is_kept(buffer: &mut Buffer, partition: u32, time_ms: u64) -> bool {
-        buffer.push(partition, Offset::new(7), Message { time_ms, ..Message::default() });
+        buffer.push(Message {
+            at: EventPosition::new(partition, 7),
+            time_ms,
+            ..Message::default()
+        });
         !buffer.take().is_empty()
     }
 

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 use rdkafka::consumer::{CommitMode, Consumer};
 use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
-use tokio::sync::mpsc as async_mpsc;
+use tokio::sync::{mpsc as async_mpsc, oneshot};
 
-use super::member::{Member, log_refused};
+use super::assignment::FixedConsumer;
+use super::member::{Member, log_refused, spawn};
 use super::record::with_timestamp;
 use super::{BATCH_MESSAGES, POLL_TIMEOUT, Reports, create_topic};
-use crate::broker::{Bridge, BrokerError, Reader};
+use crate::broker::{Bridge, BrokerError, Reader, Resume};
 use crate::message::Message;
 
 /// Less than `session.timeout.ms`: if this process was suspended for longer, another process has
@@ -25,8 +26,10 @@ const READ_AHEAD_MAX: Duration = Duration::from_secs(5);
 /// Batches that are read ahead.
 const BATCHES_MAX: usize = 2;
 const BATCH_BYTES: usize = 1 << 20;
+/// How often a consumer with fixed partitions looks for new partitions.
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 
-type Batch = Vec<(Message, EventPosition)>;
+type Batch = Vec<Message>;
 
 /// Messages, and when they were read.
 type Polled = (Result<Batch, BrokerError>, Instant);
@@ -34,6 +37,9 @@ type Polled = (Result<Batch, BrokerError>, Instant);
 pub(crate) struct KafkaReader {
     batches: async_mpsc::Receiver<Polled>,
     stored: mpsc::Sender<Vec<EventPosition>>,
+    /// The events of a cell never return to Kafka, so they need no header with their timestamp.
+    is_cell: bool,
+    read_ahead_max: Duration,
 }
 
 impl Reader for KafkaReader {
@@ -42,40 +48,75 @@ impl Reader for KafkaReader {
     const HOLD_TIME: Duration = Duration::from_secs(20);
     type Receipt = EventPosition;
 
-    async fn connect(bridge: &Bridge, _: bool) -> Result<Self, BrokerError> {
+    async fn connect(
+        bridge: &Bridge,
+        resume: Option<Resume<'_>>,
+        _: bool,
+    ) -> Result<Self, BrokerError> {
         if bridge.config.create {
             create_topic(bridge, &bridge.config.read).await?;
         }
         let (to_reader, batches) = async_mpsc::channel(BATCHES_MAX);
         let (stored, positions) = mpsc::channel();
-        let run = move |member| poll_all(&member, &to_reader, &positions);
-        Member::spawn(bridge, &bridge.consumer(), Reports::new(bridge), run)?;
-        Ok(Self { batches, stored })
+        let is_cell = bridge.cell.is_some();
+        let Some(Resume { bookmarks, claim }) = resume else {
+            let member = Member::join(bridge, &bridge.consumer(), Reports::new(bridge))?;
+            spawn(bridge, move || poll_all(&member, None, &to_reader, &positions))?;
+            return Ok(Self { batches, stored, is_cell, read_ahead_max: READ_AHEAD_MAX });
+        };
+        let ((to_task, survey), (to_thread, starts)) = (oneshot::channel(), oneshot::channel());
+        let consumer = FixedConsumer::new(bridge, claim)?;
+        let new_claim = claim.filter(|_| bookmarks.is_first_read());
+        // A send fails only if the other side has given up.
+        spawn(bridge, move || {
+            let _ = to_task.send(consumer.survey(new_claim));
+            let Ok((starts, n_partitions)) = starts.blocking_recv() else { return };
+            match consumer.assign(starts) {
+                Ok(()) => poll_all(&consumer.member, Some(n_partitions), &to_reader, &positions),
+                Err(error) => _ = to_reader.blocking_send((Err(error), Instant::now())),
+            }
+        })?;
+        let survey = survey.await.map_err(|_| ended())??;
+        to_thread
+            .send((survey.starts(bridge, bookmarks)?, survey.n_partitions))
+            .map_err(|_| ended())?;
+        Ok(Self { batches, stored, is_cell, read_ahead_max: Duration::MAX })
     }
 
-    async fn read(&mut self) -> Result<Batch, BrokerError> {
+    async fn read(&mut self) -> Result<Vec<(Message, EventPosition)>, BrokerError> {
+        let with_receipt = |message: Message| {
+            let at = message.at;
+            (if self.is_cell { message } else { with_timestamp(message) }, at)
+        };
         match self.batches.recv().await {
-            Some((batch, since)) if since.elapsed() < READ_AHEAD_MAX => batch,
+            Some((batch, since)) if since.elapsed() < self.read_ahead_max => {
+                Ok(batch?.into_iter().map(with_receipt).collect())
+            }
             Some(_) => {
                 Err(BrokerError::Unreachable("another node may have the messages".to_owned()))
             }
-            None => Err(BrokerError::Unreachable("the consumer has ended".to_owned())),
+            None => Err(ended()),
         }
     }
 
     async fn acknowledge(&mut self, stored: Vec<EventPosition>) -> Result<(), BrokerError> {
-        let ended = |_| BrokerError::Unreachable("the consumer has ended".to_owned());
-        self.stored.send(stored).map_err(ended)
+        self.stored.send(stored).map_err(|_| ended())
     }
 }
 
-/// Runs until the reader is dropped, or the client cannot recover.
+fn ended() -> BrokerError {
+    BrokerError::Unreachable("the consumer has ended".to_owned())
+}
+
+/// Runs until the reader is dropped, or the client cannot recover. A consumer with fixed partitions also ends when
+/// the topic no longer has `n_partitions`.
 fn poll_all(
     member: &Member<Reports>,
+    n_partitions: Option<usize>,
     batches: &async_mpsc::Sender<Polled>,
     stored: &Receiver<Vec<EventPosition>>,
 ) {
-    let mut n_uncommitted = 0;
+    let (mut n_uncommitted, mut counted) = (0, Instant::now());
     loop {
         loop {
             match stored.try_recv() {
@@ -89,9 +130,14 @@ fn poll_all(
         }
         // Auto-commit is asynchronous. This commit blocks while the broker is away, so that prefetched messages
         // are not all stored now and again after the outage. Polling must go on after an error, for rebalances.
-        if BATCH_MESSAGES <= n_uncommitted {
+        if BATCH_MESSAGES <= n_uncommitted && n_partitions.is_none() {
             log_refused(member.client.commit_consumer_state(CommitMode::Sync));
             n_uncommitted = 0;
+        }
+        if let Some(known) = n_partitions.filter(|_| COUNT_INTERVAL <= counted.elapsed()) {
+            let has_changed = member.n_partitions().is_ok_and(|found| found != known);
+            member.reports().has_topic_changed.fetch_or(has_changed, Ordering::Relaxed);
+            counted = Instant::now();
         }
         let batch = poll_batch(member).transpose();
         if let Some(batch) = batch {
@@ -108,12 +154,18 @@ fn poll_all(
 /// All messages that have arrived; `None` if there are none for a moment.
 fn poll_batch(member: &Member<Reports>) -> Result<Option<Batch>, BrokerError> {
     let (mut batch, mut n_bytes) = (Batch::new(), 0);
-    member.poll(POLL_TIMEOUT, |position, message| {
+    member.poll(POLL_TIMEOUT, |message| {
         member.reports().n_open.fetch_add(1, Ordering::Relaxed);
         n_bytes += message.payload.len();
-        batch.push((with_timestamp(message), position));
+        batch.push(message);
         batch.len() < BATCH_MESSAGES && n_bytes < BATCH_BYTES
     })?;
+    if member.reports().has_topic_changed.load(Ordering::Relaxed) {
+        return Err(BrokerError::Unreachable(format!(
+            "{} has changed at the broker",
+            member.topic
+        )));
+    }
     if !batch.is_empty() {
         member.reports().last_error().clear();
     }

@@ -9,39 +9,51 @@ use std::thread;
 use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::message::{BorrowedMessage, Headers, Message as _};
-use rdkafka::{Offset, TopicPartitionList};
+use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tidings_types::offset::EventPosition;
 use tracing::debug;
 
 use super::record::Record;
-use super::{CONSUMER, Reports, client_config, unreachable};
+use super::{CONSUMER, REQUEST_TIMEOUT, Reports, client_config, unreachable};
 use crate::broker::{Bridge, BrokerError};
 use crate::message::Message;
 
 /// Reads one topic. It leaves its group when it is dropped.
 pub(super) struct Member<C: ConsumerContext> {
     pub(super) client: BaseConsumer<C>,
-    topic: String,
+    pub(super) topic: String,
 }
 
 impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
-    /// Joins the group, and gives the member to `run` on a new thread.
-    pub(super) fn spawn(
-        bridge: &Bridge,
-        group: &str,
-        context: C,
-        run: impl FnOnce(Self) + Send + 'static,
-    ) -> Result<(), BrokerError> {
-        let mut config = client_config(&bridge.config, &CONSUMER);
-        let client = config.set("group.id", group).create_with_context(context);
-        let member =
-            Self { client: client.map_err(unreachable)?, topic: bridge.config.read.clone() };
+    /// Joins the group, whose coordinator then assigns partitions.
+    pub(super) fn join(bridge: &Bridge, group: &str, context: C) -> Result<Self, BrokerError> {
+        let member = Self::new(
+            bridge,
+            client_config(&bridge.config, &CONSUMER).set("group.id", group),
+            context,
+        )?;
         member.client.subscribe(&[&member.topic]).map_err(unreachable)?;
-        let thread = thread::Builder::new().name(format!("bridge {}", bridge.name));
-        let spawned = thread.spawn(move || run(member));
-        spawned.map(drop).map_err(|error| BrokerError::Unreachable(error.to_string()))
+        Ok(member)
+    }
+
+    /// A consumer without partitions.
+    pub(super) fn new(
+        bridge: &Bridge,
+        config: &ClientConfig,
+        context: C,
+    ) -> Result<Self, BrokerError> {
+        let client = config.create_with_context(context).map_err(unreachable)?;
+        Ok(Self { client, topic: bridge.config.read.clone() })
+    }
+
+    pub(super) fn n_partitions(&self) -> KafkaResult<usize> {
+        let found = self.client.fetch_metadata(Some(&self.topic), REQUEST_TIMEOUT)?;
+        match found.topics().iter().find_map(|topic| topic.error()) {
+            Some(error) => Err(KafkaError::MetadataFetch(error.into())),
+            None => Ok(found.topics().iter().map(|topic| topic.partitions().len()).sum()),
+        }
     }
 
     pub(super) fn reports(&self) -> &Reports {
@@ -53,15 +65,12 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
     pub(super) fn poll(
         &self,
         mut wait: Duration,
-        mut take: impl FnMut(EventPosition, Message) -> bool,
+        mut take: impl FnMut(Message) -> bool,
     ) -> Result<(), BrokerError> {
         while let Some(polled) = self.client.poll(wait) {
             match polled {
                 Ok(message) => {
-                    let (partition, offset) = (message.partition(), message.offset());
-                    let position =
-                        EventPosition::new(partition.unsigned_abs(), offset.unsigned_abs());
-                    if !take(position, to_message(&message)) {
+                    if !take(to_message(&message)) {
                         break;
                     }
                 }
@@ -93,6 +102,15 @@ impl<C: ConsumerContext + AsRef<Reports> + 'static> Member<C> {
     }
 }
 
+/// Starts the thread of a member.
+pub(super) fn spawn(
+    bridge: &Bridge,
+    run: impl FnOnce() + Send + 'static,
+) -> Result<(), BrokerError> {
+    let thread = thread::Builder::new().name(format!("bridge {}", bridge.name));
+    thread.spawn(run).map(drop).map_err(|error| BrokerError::Unreachable(error.to_string()))
+}
+
 pub(super) fn log_refused(result: KafkaResult<()>) {
     if let Err(error) = result {
         debug!(%error, "consumer request failed");
@@ -113,5 +131,6 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
     };
     let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
     let position = format!("kafka:{topic}:{partition}:{offset}");
-    Message { position, error, ..record.into_message() }
+    let at = EventPosition::new(partition.unsigned_abs(), offset.unsigned_abs());
+    Message { position, at, partition: Some(at.partition), error, ..record.into_message() }
 }

@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
-use tidings_cloudevents::Binding;
 use tidings_types::offset::EventPosition;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, info};
 
 use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes};
-use super::member::{Member, log_refused};
+use super::inbound::KafkaReader;
+use super::member::{Member, log_refused, spawn};
 use super::{REQUEST_TIMEOUT, Reports, create_topic, unreachable};
 use crate::backoff::wall_ms;
 use crate::broker::BrokerError;
-use crate::topics::feed::{Copier, Feed, PartitionReader};
+use crate::topics::feed::{Copier, Feed, Rebalancing};
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
@@ -39,14 +39,8 @@ const FULL_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// coordinator that lost a member at the wrong moment can wait for it for ever.
 const JOIN_MAX: Duration = Duration::from_secs(10);
 
-/// Reads partitions of a topic.
-pub(crate) struct KafkaPartitions;
-
-impl PartitionReader for KafkaPartitions {
-    const BINDING: Binding = Binding::KAFKA;
+impl Rebalancing for KafkaReader {
     const SEPARATOR: char = '.';
-    /// A position acknowledges all events before it.
-    type Receipt = ();
 
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
         let feed = Arc::clone(&copier.feed);
@@ -67,7 +61,8 @@ impl PartitionReader for KafkaPartitions {
                 let _ = ending.send(result);
             }
         };
-        Member::spawn(bridge, &copier.consumer(), Changes::new(Reports::new(bridge)), poll)?;
+        let member = Member::join(bridge, &copier.consumer(), Changes::new(Reports::new(bridge)))?;
+        spawn(bridge, move || poll(member))?;
         while let Some(batch) = to_store.recv().await {
             for (session, messages) in batch {
                 copier.store(session, messages).await?;
@@ -82,7 +77,7 @@ impl PartitionReader for KafkaPartitions {
 /// Polls the client of one topic.
 struct Poller<'a> {
     member: Member<Changes>,
-    feed: &'a Feed<KafkaPartitions>,
+    feed: &'a Feed<KafkaReader>,
     batches: mpsc::Sender<Batch>,
     /// Messages that were read, and not yet taken by the task that stores them.
     buffer: Buffer,
@@ -104,7 +99,7 @@ struct Poller<'a> {
 impl<'a> Poller<'a> {
     fn new(
         member: Member<Changes>,
-        feed: &'a Feed<KafkaPartitions>,
+        feed: &'a Feed<KafkaReader>,
         batches: mpsc::Sender<Batch>,
     ) -> Self {
         let polled = Instant::now();
@@ -303,8 +298,8 @@ impl<'a> Poller<'a> {
     }
 
     fn poll(&mut self) -> Result<(), BrokerError> {
-        self.member.poll(POLL_TIMEOUT, |EventPosition { partition, offset }, message| {
-            self.buffer.push(partition, offset, message);
+        self.member.poll(POLL_TIMEOUT, |message| {
+            self.buffer.push(message);
             !self.buffer.is_full()
         })?;
         if !self.buffer.is_empty() {

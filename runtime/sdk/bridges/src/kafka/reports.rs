@@ -30,6 +30,8 @@ const UNSAFE_OPTIONS: [(&str, &[&str]); 8] = [
     ("isolation.level", &["read_uncommitted"]),
 ];
 
+const ZERO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
+
 /// Receives the reports of a client.
 #[derive(Clone)]
 pub(super) struct Reports {
@@ -39,6 +41,8 @@ pub(super) struct Reports {
     pub(super) n_open: Arc<AtomicUsize>,
     /// In the last statistics, a partition that is read had no broker.
     was_stalled: Arc<AtomicBool>,
+    /// The topic was created again, or has other partitions. Its reader has to check its bookmarks.
+    pub(super) has_topic_changed: Arc<AtomicBool>,
     status: Arc<BridgeStatus>,
 }
 
@@ -53,8 +57,14 @@ impl Reports {
             "The options {options} override settings that keep every message once and in order."
         );
         bridge.status.set_warning("options", (!options.is_empty()).then_some(warning));
-        let (last_error, n_open, was_stalled) = Default::default();
-        Self { last_error, n_open, was_stalled, status: Arc::clone(&bridge.status) }
+        let (last_error, n_open, was_stalled, has_topic_changed) = Default::default();
+        Self {
+            last_error,
+            n_open,
+            was_stalled,
+            has_topic_changed,
+            status: Arc::clone(&bridge.status),
+        }
     }
 
     pub(super) fn last_error(&self) -> MutexGuard<'_, String> {
@@ -77,6 +87,8 @@ impl Reports {
             error.rdkafka_error_code(),
             Some(
                 Code::UnknownTopicOrPartition
+                    | Code::UnknownPartition
+                    | Code::AutoOffsetReset
                     | Code::TopicAuthorizationFailed
                     | Code::GroupAuthorizationFailed
                     | Code::SaslAuthenticationFailed
@@ -154,6 +166,10 @@ impl ClientContext for Reports {
                  read again: {text}"
             );
             self.status.lost(warning);
+        }
+        // The client goes on at its old offsets in the new topic. The id of a topic that it did not know yet is zero.
+        if text.contains(" changed id from ") && !text.contains(ZERO_ID) {
+            self.has_topic_changed.store(true, Ordering::Relaxed);
         }
         debug!(facility, "{text}");
     }

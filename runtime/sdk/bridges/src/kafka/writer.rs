@@ -152,7 +152,7 @@ impl KafkaWriter {
         });
         let record = FutureRecord {
             topic: &self.topic,
-            partition: None,
+            partition: message.partition.map(u32::cast_signed),
             payload: payload.as_deref(),
             key: key.as_deref(),
             timestamp: time_ms,

@@ -119,3 +119,14 @@ pub(super) fn stream_of(name: &str) -> String {
 pub(super) fn subjects_of(topic: &str, partition: u16) -> String {
     format!("{topic}.{partition}.>")
 }
+
+/// The number of partitions of a topic; 0 if its stream has other subjects.
+pub(super) async fn find_partitions(context: &Context, topic: &str) -> Result<u16, BrokerError> {
+    let name = stream_of(topic);
+    let stream = context.get_stream(&name).await;
+    let stream = stream.map_err(|error| unreachable(format!("stream {name}: {error}")))?;
+    let subjects = &stream.cached_info().config.subjects;
+    let n_subjects = u16::try_from(subjects.len()).unwrap_or_default();
+    let is_partitioned = (0..n_subjects).all(|it| subjects.contains(&subjects_of(topic, it)));
+    Ok(if is_partitioned { n_subjects } else { 0 })
+}

@@ -20,7 +20,7 @@ pub(super) struct Source {
     /// Name of the durable consumer.
     pub(super) consumer: String,
     /// Empty: all.
-    pub(super) subjects: String,
+    pub(super) subjects: Vec<String>,
     pub(super) starts_at_end: bool,
     /// The server deletes the consumer if no reader has used it for this long; zero: never.
     pub(super) inactive_max: Duration,
@@ -48,6 +48,10 @@ pub(super) async fn find_consumer(
     let ConsumerLimits { inactive_threshold, max_ack_pending } =
         stream.cached_info().config.consumer_limits.clone().unwrap_or_default();
     let unacked_max = i64::try_from(source.unacked_max).unwrap_or(i64::MAX);
+    let filters = match subjects.as_slice() {
+        [only] => (only.clone(), Vec::new()),
+        _ => (String::new(), subjects.clone()),
+    };
     let config = pull::Config {
         durable_name: Some(name.clone()),
         deliver_policy: start,
@@ -55,7 +59,8 @@ pub(super) async fn find_consumer(
             true => source.inactive_max,
             false => source.inactive_max.min(inactive_threshold),
         },
-        filter_subject: subjects.clone(),
+        filter_subject: filters.0.clone(),
+        filter_subjects: filters.1.clone(),
         ack_policy: AckPolicy::Explicit,
         ack_wait: ACK_WAIT,
         max_ack_pending: match max_ack_pending {
@@ -85,7 +90,7 @@ pub(super) async fn find_consumer(
         let reason = format!("consumer {name} belongs to another program; set another group");
         return Err(BrokerError::Unreachable(reason));
     }
-    if found.filter_subject != *subjects {
+    if (&found.filter_subject, &found.filter_subjects) != (&filters.0, &filters.1) {
         return Err(unreachable(format!(
             "consumer {name} reads other subjects; set another group"
         )));

@@ -11,16 +11,17 @@ use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
 use futures_util::future::join_all;
-use tidings_cloudevents::Binding;
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::connection::{Connection, connect, create_stream, stream_of, subjects_of, unreachable};
+use super::connection::{
+    Connection, connect, create_stream, find_partitions, stream_of, subjects_of, unreachable,
+};
 use super::{NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{BrokerError, Reader};
-use crate::topics::feed::{Copier, PartitionReader};
+use crate::topics::feed::{Copier, Rebalancing};
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
 /// Handlers may start events for a while after the server was asked. So this is longer than for bridges.
@@ -37,25 +38,9 @@ const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
 /// How often the reader counts the partitions.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The number of partitions of a topic; 0 if its stream has other subjects.
-pub(super) async fn find_partitions(context: &Context, topic: &str) -> Result<u16, BrokerError> {
-    let name = stream_of(topic);
-    let stream = context.get_stream(&name).await;
-    let stream = stream.map_err(|error| unreachable(format!("stream {name}: {error}")))?;
-    let subjects = &stream.cached_info().config.subjects;
-    let n_subjects = u16::try_from(subjects.len()).unwrap_or_default();
-    let is_partitioned = (0..n_subjects).all(|it| subjects.contains(&subjects_of(topic, it)));
-    Ok(if is_partitioned { n_subjects } else { 0 })
-}
-
-/// Reads partitions of a topic.
-pub(crate) struct NatsPartitions;
-
-impl PartitionReader for NatsPartitions {
-    const BINDING: Binding = Binding::NATS;
+impl Rebalancing for NatsReader {
     /// A stream can have all subjects that begin with `TOPIC.`, and a subject belongs to one stream.
     const SEPARATOR: char = '-';
-    type Receipt = Receipt;
 
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
         let bridge = &copier.feed.bridge;
@@ -79,7 +64,7 @@ impl PartitionReader for NatsPartitions {
 }
 
 /// Waits until the topic has more partitions. After other changes, the consumers would have the wrong subjects.
-async fn grow(copier: &Copier<NatsPartitions>, context: &Context, n_partitions: u16) {
+async fn grow(copier: &Copier<NatsReader>, context: &Context, n_partitions: u16) {
     loop {
         sleep(COUNT_INTERVAL).await;
         let found = find_partitions(context, &copier.feed.bridge.config.read).await;
@@ -91,7 +76,7 @@ async fn grow(copier: &Copier<NatsPartitions>, context: &Context, n_partitions: 
 
 /// Holds a partition whenever it gets it.
 async fn hold_again(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     connection: &Connection,
     partition: u16,
     n_partitions: u16,
@@ -121,7 +106,7 @@ async fn hold_again(
 
 /// Waits for the partition, and copies its events until another process should have it.
 async fn hold(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     connection: Connection,
     (number, n_partitions): (u16, u16),
     has_failed: bool,
@@ -131,7 +116,7 @@ async fn hold(
     let source = Source {
         stream: stream_of(topic),
         consumer: format!("{consumer}-{number}"),
-        subjects: if n_partitions == 0 { String::new() } else { subjects_of(topic, number) },
+        subjects: if n_partitions == 0 { Vec::new() } else { vec![subjects_of(topic, number)] },
         starts_at_end: feed.starts_at_end,
         inactive_max: match (feed.is_broadcast, feed.replay.is_none()) {
             (false, _) => Duration::ZERO,
@@ -143,7 +128,7 @@ async fn hold(
         is_out_of_order: true,
         unacked_max: OPEN_EVENTS_MAX,
     };
-    let mut reader = NatsReader::open(&feed.bridge, connection, source, has_failed).await?;
+    let mut reader = NatsReader::open(&feed.bridge, connection, source, None, has_failed).await?;
     // Only the server can stop the flow, because a reader that sends no requests loses its pin. It counts
     // messages and no bytes, and can have a lower limit.
     let unacked_max = usize::try_from(reader.consumer.cached_info().config.max_ack_pending);
@@ -159,7 +144,7 @@ async fn hold(
 }
 
 async fn copy(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     partition: u32,
     n_partitions: u16,
     reader: &mut NatsReader,
@@ -220,7 +205,7 @@ fn with_offsets(read: Read) -> Vec<(Offset, crate::message::Message, Receipt)> {
 /// Copies messages that the client cannot read, and the messages before them. The server can only
 /// skip all of them at once. So all must be finished first.
 async fn copy_unreadable(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     partition: u32,
     reader: &mut NatsReader,
     read: Read,
@@ -260,7 +245,7 @@ impl NatsReader {
 /// Whether other processes wait for partitions, and this process holds more of them than each would
 /// get.
 fn has_more_than_its_share(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     reader: &NatsReader,
     n_partitions: u16,
 ) -> bool {
@@ -270,7 +255,7 @@ fn has_more_than_its_share(
 }
 
 async fn acknowledge(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     partition: u32,
     reader: &mut NatsReader,
 ) -> Result<(), BrokerError> {
@@ -280,7 +265,7 @@ async fn acknowledge(
 
 /// Finishes the events that have started, and lets another process continue.
 async fn give_back(
-    copier: &Copier<NatsPartitions>,
+    copier: &Copier<NatsReader>,
     partition: u32,
     reader: &mut NatsReader,
 ) -> Result<(), BrokerError> {

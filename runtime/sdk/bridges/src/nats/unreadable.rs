@@ -14,7 +14,7 @@ use tidings_config::quantity::parse_time_ms;
 
 use super::connection::unreachable;
 use super::{PULL_BYTES, PULL_MESSAGES, Source, new_message};
-use crate::broker::BrokerError;
+use crate::broker::{Bridge, BrokerError};
 use crate::message::Message;
 
 const REQUESTS_MAX: usize = 100;
@@ -24,16 +24,21 @@ const REQUESTS_MAX: usize = 100;
 /// together.
 pub(super) async fn read_unreadable(
     context: &Context,
-    Source { stream, subjects, .. }: &Source,
+    (bridge, Source { stream, subjects, .. }): (&Bridge, &Source),
     floor: u64,
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
     let (mut read, mut n_bytes, mut next) = (Vec::new(), 0, floor + 1);
-    let subjects = if subjects.is_empty() { ">" } else { subjects };
-    let is_wanted = |subject: &str| subject.starts_with(subjects.trim_end_matches('>'));
-    for _ in 0..PULL_MESSAGES / REQUESTS_MAX {
+    let all = [">".to_owned()];
+    let subjects = if subjects.is_empty() { &all } else { subjects.as_slice() };
+    let is_wanted =
+        |subject: &str| subjects.iter().any(|it| subject.starts_with(it.trim_end_matches('>')));
+    let n_cells = bridge.cell.map_or(1, |cell| usize::from(cell.n_cells));
+    for _ in 0..n_cells * PULL_MESSAGES / REQUESTS_MAX {
         // Any number of messages before it can be deleted, or belong to other partitions.
-        let first = get(context, stream, json!({ "seq": next, "next_by_subj": subjects })).await?;
-        let Some((_, start)) = first else { break };
+        let first_of =
+            |subjects| get(context, stream, json!({ "seq": next, "next_by_subj": subjects }));
+        let firsts = try_join_all(subjects.iter().map(first_of)).await?.into_iter().flatten();
+        let Some(start) = firsts.map(|(_, sequence)| sequence).min() else { break };
         next = start + REQUESTS_MAX as u64;
         let requests =
             (start..next).map(|sequence| get(context, stream, json!({ "seq": sequence })));
@@ -54,7 +59,7 @@ pub(super) async fn read_unreadable(
 }
 
 /// A message and its sequence; `None` if there is no such message.
-async fn get(
+pub(super) async fn get(
     context: &Context,
     stream: &str,
     request: Value,

@@ -15,13 +15,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tidings_cloudevents::{Binding, percent};
 use tidings_config::config::BridgeConfig;
-use tidings_types::key::key_hash;
+use tidings_types::cell::{Partitioner, partition_key};
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::Mutex;
 use tracing::debug;
 
-use super::connection::{Connection, Incidents, connect, create_stream, is_forbidden, unreachable};
-use super::partitions::find_partitions;
+use super::connection::{
+    Connection, Incidents, connect, create_stream, find_partitions, is_forbidden, unreachable,
+};
 use super::target::Target;
 use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
@@ -73,6 +74,7 @@ impl Writer for NatsWriter {
             0 => 0,
             _ => find_partitions(&context, &subject).await?,
         };
+        bridge.check_partitions(n_partitions.into())?;
         if is_atomic {
             check_atomic(&context, &subject).await?;
         }
@@ -204,8 +206,9 @@ impl NatsWriter {
     /// `None` if the stream has no partitions.
     fn partition_of(&self, message: &Message) -> Option<u32> {
         let id = message.id.as_deref().unwrap_or_default();
-        let hash = key_hash(message.key.as_bytes(), id);
-        hash.checked_rem(self.n_partitions.into())?.try_into().ok()
+        let key = partition_key(message.key.as_bytes(), id);
+        let by_key = || Partitioner::Fnv1a.partition_of(key, self.n_partitions);
+        (0 < self.n_partitions).then(|| message.partition.unwrap_or_else(by_key))
     }
 
     /// Subject, headers and payload of a message. Fails if a stream of `bytes_max` could never hold it: by default,

@@ -13,7 +13,7 @@ use tidings_types::id::TopicId;
 use crate::outbox::failure::Failure;
 use crate::outbox::row::{Row, position_text};
 use crate::outbox::settings::Outbox;
-use crate::refusal::REFUSED_KIND;
+use crate::refusal;
 
 /// A service may repeat a request with its id, and a database that falls back to an older copy can collect a published
 /// row again. Ids alone would not do: after such a fallback, a sequence gives out old ids for new rows.
@@ -30,14 +30,8 @@ pub(super) async fn build(
     for row in &*rows {
         let fits = if let Some(report) = row.report() {
             let topic = node.publisher().topic(&outbox.refused_topic).await?;
-            let event = NewEvent {
-                id: &position_text(row.position),
-                kind: REFUSED_KIND,
-                key: b"",
-                time_ms: node.wall_ms(),
-                headers: &row.report_headers(),
-                payload: report.as_bytes(),
-            };
+            let (id, headers) = (position_text(row.position), &row.report_headers());
+            let event = NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report) };
             let destination = Destination { topic, is_scheduled: false };
             batch.push(row.position, destination, (&event, DuplicateCheck::Off))
         } else {

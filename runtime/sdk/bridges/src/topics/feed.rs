@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tidings_cloudevents::Binding;
 use tidings_core::supervision::Restart;
 use tidings_node::handle::progress::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
@@ -24,8 +23,9 @@ use tokio::time::sleep;
 use tracing::warn;
 
 use crate::backoff::{Backoff, wall_ms};
-use crate::broker::{Bridge, BrokerError};
-use crate::inbound::{Failure, first_request, interrupted, refuse};
+use crate::broker::{Bridge, BrokerError, Reader};
+use crate::inbound::failure::{Failure, interrupted};
+use crate::inbound::publishing::{first_request, refuse};
 use crate::message::{Message, Received};
 use crate::topics::copies::Copies;
 use crate::topics::dead_letter;
@@ -45,13 +45,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
 
-/// Reads the partitions of a topic.
-pub(crate) trait PartitionReader: Send + 'static {
-    const BINDING: Binding;
+/// A reader whose broker can move the partitions of a topic between processes.
+pub(crate) trait Rebalancing: Reader {
     /// Separates topic, group and `dead` in the name for dead letters.
     const SEPARATOR: char;
-    /// Acknowledges an event.
-    type Receipt: Send + 'static;
 
     /// Takes over partitions, copies their events and acknowledges the confirmed events, until the
     /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
@@ -59,7 +56,7 @@ pub(crate) trait PartitionReader: Send + 'static {
 }
 
 /// The copy of one topic for one group, and the state of its partitions.
-pub(crate) struct Feed<P: PartitionReader + ?Sized> {
+pub(crate) struct Feed<P: Rebalancing> {
     pub(crate) bridge: Bridge,
     /// Whether a new group starts at the newest event.
     pub(crate) starts_at_end: bool,
@@ -95,7 +92,7 @@ enum Phase {
     HandedOver,
 }
 
-impl<P: PartitionReader> Feed<P> {
+impl<P: Rebalancing> Feed<P> {
     pub(crate) fn new(
         bridge: Bridge,
         spec: &ServiceSpec,
@@ -359,12 +356,12 @@ fn group_on(group: &GroupName, is_broadcast: bool, node: NodeId) -> GroupName {
 }
 
 /// Puts the events of a feed into the log.
-pub(crate) struct Copier<P: PartitionReader + ?Sized> {
+pub(crate) struct Copier<P: Rebalancing> {
     pub(crate) feed: Arc<Feed<P>>,
     env: ServiceEnv,
 }
 
-impl<P: PartitionReader> Copier<P> {
+impl<P: Rebalancing> Copier<P> {
     async fn copy(self) -> Result<(), Failure> {
         // These topics must exist before the first event can become a dead letter.
         for (_, topic) in &self.feed.emitted {

@@ -22,11 +22,11 @@ use tidings_types::sync::Permit;
 
 use crate::topics::copies::Copies;
 use crate::topics::dead_letter;
-use crate::topics::feed::{Feed, PartitionReader};
+use crate::topics::feed::{Feed, Rebalancing};
 use crate::topics::publisher::TopicPublisher;
 
 /// The topics at the broker.
-pub(super) struct BrokerStore<P: PartitionReader> {
+pub(super) struct BrokerStore<P: Rebalancing> {
     /// Addresses of the broker.
     pub(super) url: String,
     pub(super) publishers: BTreeMap<TopicName, TopicPublisher>,
@@ -34,7 +34,7 @@ pub(super) struct BrokerStore<P: PartitionReader> {
     pub(super) feeds: Vec<Arc<Feed<P>>>,
 }
 
-impl<P: PartitionReader> TopicStore for BrokerStore<P> {
+impl<P: Rebalancing> TopicStore for BrokerStore<P> {
     fn address_of(&self, topic: &TopicName) -> Option<&str> {
         self.publishers.contains_key(topic).then_some(&self.url)
     }
@@ -70,19 +70,19 @@ impl<P: PartitionReader> TopicStore for BrokerStore<P> {
     }
 }
 
-impl<P: PartitionReader> fmt::Debug for BrokerStore<P> {
+impl<P: Rebalancing> fmt::Debug for BrokerStore<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BrokerStore").field("url", &self.url).finish_non_exhaustive()
     }
 }
 
 /// The feeds of one service. Its other topics are in the log, and their events have no origin.
-pub(super) struct Feeds<P: PartitionReader> {
+pub(super) struct Feeds<P: Rebalancing> {
     pub(super) feeds: Vec<Arc<Feed<P>>>,
     pub(super) copies: Arc<Copies>,
 }
 
-impl<P: PartitionReader> EventSource for Feeds<P> {
+impl<P: Rebalancing> EventSource for Feeds<P> {
     fn start<'a>(
         &'a self,
         node: &'a NodeHandle,

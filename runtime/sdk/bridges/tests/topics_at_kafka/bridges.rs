@@ -85,7 +85,7 @@ async fn a_reader_that_cannot_fetch_is_failing() {
     running.stop().await;
 }
 
-/// The client goes on with the oldest message if the broker no longer has the one at its position.
+/// The bridge goes on with the oldest message if the broker no longer has the one at its position.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_position_is_reported() {
     let cluster = cluster(1);
@@ -97,7 +97,7 @@ async fn a_lost_position_is_reported() {
     let dir = TempDir::new().expect("a temporary directory can be created");
     let bridge = BridgeConfig { group: "tidings-shop".to_owned(), ..reading() };
     let running = start_only(&dir, &brokers, bridge).await;
-    wait_for_bridge(&running, "it", |it| format!("{it:?}").contains("offset reset")).await;
+    wait_for_bridge(&running, "it", |it| format!("{it:?}").contains("was created again")).await;
     running.stop().await;
 }
 

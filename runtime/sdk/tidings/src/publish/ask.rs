@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tidings_core::error::PublishError as NodeError;
 use tidings_node::handle::waits::Answer;
+use tidings_types::cell::ForeignKey;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::limits::PUBLISH_TIMEOUT;
@@ -77,6 +78,9 @@ pub enum AskError {
         /// Topic of the event.
         topic: &'static str,
     },
+    /// Another cell owns the key of the event, and only that cell can reply. Nothing was published.
+    #[error(transparent)]
+    ForeignKey(#[from] ForeignKey),
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
@@ -182,11 +186,10 @@ impl Publisher {
         let mut encoded = EncodedEvent::of(request)?;
         encoded.headers = address.before(&encoded.headers);
         let id = self.id_or_new(request.chosen_id(), time_ms);
+        let event = encoded.event::<R>(&id, time_ms);
+        self.handle.check_key(R::TOPIC, event.key, event.id)?;
         // A new id is remembered too, because the caller may repeat the request with it.
-        let stored = self
-            .node
-            .publish(topic_id, &encoded.event::<R>(&id, time_ms), DuplicateCheck::Id)
-            .await;
+        let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
         let offset = stored.map_err(PublishError::from)?.position.offset;
 

@@ -18,11 +18,13 @@ pub struct Position<'a> {
     pub topic: &'a str,
     /// Offset of the event in its topic.
     pub offset: Offset,
+    /// As in [`Published::other_cell`].
+    pub other_cell: Option<u16>,
 }
 
 impl From<&Published> for Position<'static> {
     fn from(published: &Published) -> Self {
-        Self { topic: published.topic, offset: published.offset }
+        Self { topic: published.topic, offset: published.offset, other_cell: published.other_cell }
     }
 }
 
@@ -30,6 +32,14 @@ impl From<&Published> for Position<'static> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum WaitError {
+    /// The event is on its way to another cell, and this cell does not learn when it is handled.
+    #[error(
+        "the event is stored, but its key belongs to cell {owner}, so this cell cannot wait for it"
+    )]
+    OtherCell {
+        /// The number of that cell.
+        owner: u16,
+    },
     /// The service is behind, or it is retrying the event.
     #[error("{group} has not handled {topic}@{offset} within {timeout:?}")]
     Timeout {
@@ -87,7 +97,10 @@ impl Publisher {
         event: impl Into<Position<'_>>,
         timeout: Duration,
     ) -> Result<(), WaitError> {
-        let Position { topic, offset } = event.into();
+        let Position { topic, offset, other_cell } = event.into();
+        if let Some(owner) = other_cell {
+            return Err(WaitError::OtherCell { owner });
+        }
         let not_subscribed =
             || WaitError::NotSubscribed { group: group.into(), topic: topic.into() };
         let (Ok(group_name), Ok(topic_name)) = (GroupName::new(group), TopicName::new(topic))

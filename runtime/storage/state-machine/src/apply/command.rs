@@ -24,6 +24,7 @@ use super::{
     purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
+use crate::sources::Source;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
 
@@ -191,9 +192,13 @@ fn execute(
             let section = last_sections(at, body, &[records]).pop().expect("one for each section");
             keyed_state::fire_timers(state, (group, index_keys), section, effects)
         }
-        Command::AppendFromSource { source, after, through, sections } => {
+        Command::AppendFromSource { source, after, through, bookmarks, sections } => {
             let sections = last_sections(at, body, &sections);
-            sources::append(state, (source, after, through), sections, effects)
+            let new = Source { position: through, bookmarks };
+            sources::append(state, (source, after, new), sections, effects)
+        }
+        Command::JoinCells { settings, seed } => {
+            state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
         Command::Erase { scope, through, is_urgent } => {

@@ -28,6 +28,7 @@ impl StateMachine {
         let ends = self.topics.iter().map(|(id, topic)| (id, topic.end)).collect();
         self.ancestry = Some(Arc::new(Ancestry { cluster: lost.to_owned(), ends, first_epoch }));
         (self.nodes, self.instances, self.producers, self.purge_points) = Default::default();
+        self.topics.fork_lineages(wall_ms);
         self.erasures.by_node.clear();
         for group in self.groups.values_mut().map(Arc::make_mut) {
             (group.members, group.removals) = Default::default();

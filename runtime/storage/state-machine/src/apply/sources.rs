@@ -1,36 +1,34 @@
 //! Applies the command that stores the events of a source together with its position.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::layout::records::Records;
-use tidings_types::limits::{ID_BYTES_MAX, SOURCES_MAX};
+use tidings_types::limits::ID_BYTES_MAX;
 
 use super::{append_records, check_topic_records, scheduled};
+use crate::sources::Source;
 use crate::state::StateMachine;
 
-/// Moves a source from the position `after` to the position `through`, and appends or schedules the sections, each
+/// Moves a source from the position `after` to its `new` position, and appends or schedules the sections, each
 /// with its start in the entry's data.
 ///
 /// # Errors
 /// If the source has another position, or one of the sections cannot be stored. Nothing is changed.
 pub(super) fn append(
     state: &mut StateMachine,
-    (source, after, through): (String, u64, u64),
+    (source, after, new): (String, u64, Source),
     sections: Vec<(u32, Bytes)>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let position = state.source_position(&source);
-    if through <= after || ID_BYTES_MAX < source.len() {
+    if new.position <= after || ID_BYTES_MAX < source.len() {
         return Err(Refused::Malformed);
     } else if position != after {
         return Err(Refused::SourceMoved { position });
-    } else if position == 0 && SOURCES_MAX <= state.sources.len() {
-        return Err(Refused::TooManySources);
     }
     let checked = sections.iter().map(|(_, section)| check(state, section));
     let checked = checked.collect::<Result<Vec<_>, _>>()?;
+    state.sources.advance(source, new)?;
     let mut n_duplicates = 0;
     for (records, (at, _)) in checked.iter().zip(sections) {
         let duplicates = if records.is_scheduled() {
@@ -40,7 +38,6 @@ pub(super) fn append(
         };
         n_duplicates += duplicates.len() as u64;
     }
-    Arc::make_mut(&mut state.sources).insert(source, through);
     Ok(CommandReply::Appended { n_duplicates })
 }
 

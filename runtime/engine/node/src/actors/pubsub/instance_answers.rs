@@ -109,7 +109,10 @@ fn view(
     disk_shares
         .used_up
         .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_publish(id)));
+    let mut cell = state.cell_settings();
+    cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
     ClusterView {
+        cell,
         nodes: replica.members().into_keys().collect(),
         n_scheduled: state.n_scheduled(),
         full_schedules: state.full_schedules().iter().copied().filter(may_publish).collect(),

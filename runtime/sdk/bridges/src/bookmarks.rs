@@ -1,0 +1,276 @@
+//! Bookmarks: how far a bridge has read each partition of a broker. No I/O.
+//!
+//! They are committed with the events, so they decide which messages are new, and the position at the broker only
+//! shows the lag. A bookmark also describes the last message, because a partition that was created again has other
+//! messages at the same offsets. A stream of NATS counts as one partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_types::codec::{self, DecodeError};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::message::Message;
+use crate::stamp::{SeenStamps, Stamp};
+
+/// The offsets of a partition, as the broker reports them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Extent {
+    pub(crate) partition: u32,
+    pub(crate) oldest: u64,
+    /// The offset that the next message will get.
+    pub(crate) end: u64,
+    /// The broker deletes messages on purpose, as in a work queue.
+    pub(crate) has_gaps: bool,
+    /// The reader has got all messages before the end that are meant for it.
+    pub(crate) is_drained: bool,
+}
+
+/// The bookmarks of one bridge, with the changes that are not committed yet.
+#[derive(Debug)]
+pub(crate) struct Bookmarks {
+    /// The name of the stream or topic at the broker.
+    remote: String,
+    /// The broker gives each message the time at which it has stored it.
+    has_ordered_times: bool,
+    is_first_read: bool,
+    by_partition: BTreeMap<u32, Bookmark>,
+    changed: BTreeSet<u32>,
+    /// A sentence for each loss that is not reported yet.
+    losses: Vec<String>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Bookmark {
+    /// Messages below this offset are repeats.
+    next: u64,
+    /// Deletions below this offset are no loss, or were reported. `None` until the oldest message is known.
+    accounted: Option<u64>,
+    last: Option<LastMessage>,
+    /// The offset of a message whose events need several commits, and the number of them that are stored.
+    partly_stored: Option<(u64, usize)>,
+    /// After a rewind, messages up to this time are repeats.
+    known_through_ms: Option<u64>,
+    stamps: SeenStamps,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct LastMessage {
+    offset: u64,
+    time_ms: u64,
+    payload_hash: u64,
+}
+
+impl LastMessage {
+    fn of(message: &Message) -> Self {
+        Self {
+            offset: message.at.offset.get(),
+            time_ms: message.time_ms,
+            payload_hash: xxh3_64(&message.payload),
+        }
+    }
+}
+
+impl Bookmarks {
+    pub(crate) fn decode(
+        remote: &str,
+        has_ordered_times: bool,
+        stored: &BTreeMap<u32, Bytes>,
+    ) -> Result<Self, DecodeError> {
+        let decoded =
+            stored.iter().map(|(&partition, bytes)| Ok((partition, codec::decode(bytes)?)));
+        Ok(Self {
+            remote: remote.to_owned(),
+            has_ordered_times,
+            is_first_read: stored.is_empty(),
+            by_partition: decoded.collect::<Result<_, DecodeError>>()?,
+            changed: BTreeSet::new(),
+            losses: Vec::new(),
+        })
+    }
+
+    /// Whether this cluster has never been connected to the source.
+    pub(crate) const fn is_first_read(&self) -> bool {
+        self.is_first_read
+    }
+
+    /// The offset at which reading goes on. The first read begins at the position that the broker has `acknowledged`.
+    pub(crate) fn resume(&mut self, extent: Extent, acknowledged: Option<u64>) -> u64 {
+        let Extent { partition, oldest, end, .. } = extent;
+        if let Some(next) = acknowledged.filter(|_| self.is_first_read) {
+            *self.change(partition) =
+                Bookmark { next, accounted: Some(next), ..Bookmark::default() };
+        }
+        if end < self.change(partition).next {
+            self.rewind(partition);
+        }
+        let bookmark = self.change(partition);
+        bookmark.accounted = Some(bookmark.accounted.unwrap_or(oldest).min(end));
+        self.check_deletions(extent, &[]);
+        self.change(partition).next.max(oldest)
+    }
+
+    /// The offset of the message that [`Self::check_history`] can recognize.
+    pub(crate) fn last_offset(&self, partition: u32) -> Option<u64> {
+        Some(self.by_partition.get(&partition)?.last?.offset)
+    }
+
+    /// Returns `false` if this message has taken the place of the last message. Reading must then resume.
+    pub(crate) fn check_history(&mut self, message: &Message) -> bool {
+        let last = self.by_partition.get(&message.at.partition).and_then(|it| it.last);
+        let is_same = last.is_none_or(|it| {
+            it.offset != message.at.offset.get() || it == LastMessage::of(message)
+        });
+        if !is_same {
+            self.rewind(message.at.partition);
+        }
+        is_same
+    }
+
+    /// Notes a loss if the broker has deleted unread offsets other than the messages that have just `arrived`.
+    pub(crate) fn check_deletions(&mut self, extent: Extent, arrived: &[Message]) {
+        let Extent { partition, oldest, end, has_gaps, is_drained } = extent;
+        let Some(from) = self.by_partition.get(&partition).and_then(|it| it.accounted) else {
+            return;
+        };
+        // Later messages may be on their way.
+        let deleted = from..arrived.last().map_or(oldest, |last| last.at.offset.get().min(oldest));
+        let n_arrived = arrived.iter().filter(|it| deleted.contains(&it.at.offset.get())).count();
+        let n_missed = deleted.end.saturating_sub(from + n_arrived as u64);
+        if 0 < n_missed && !has_gaps {
+            self.losses.push(format!(
+                "The broker has deleted up to {n_missed} messages of {} before the bridge could read them, below \
+                 position {partition}:{}. Give it a longer retention.",
+                self.remote, deleted.end,
+            ));
+        }
+        let accounted = if is_drained { end } else { deleted.end };
+        if from < accounted {
+            self.change(partition).accounted = Some(accounted);
+        }
+    }
+
+    /// Whether this message was read before.
+    pub(crate) fn has_read(&self, message: &Message) -> bool {
+        self.by_partition.get(&message.at.partition).is_some_and(|bookmark| {
+            message.at.offset.get() < bookmark.next
+                || Some(message.time_ms) <= bookmark.known_through_ms
+        })
+    }
+
+    /// Whether an earlier message had the stamp of this message.
+    pub(crate) fn has_seen(&self, message: &Message, stamp: &Stamp) -> bool {
+        self.by_partition.get(&message.at.partition).is_some_and(|it| it.stamps.contains(stamp))
+    }
+
+    /// The number of events that are stored of a message which the bookmark has not passed.
+    pub(crate) fn n_stored(&self, message: &Message) -> usize {
+        let partly = self.by_partition.get(&message.at.partition).and_then(|it| it.partly_stored);
+        partly.filter(|it| it.0 == message.at.offset.get()).map_or(0, |(_, n_events)| n_events)
+    }
+
+    pub(crate) fn set_stored(&mut self, message: &Message, n_events: usize) {
+        self.change(message.at.partition).partly_stored = Some((message.at.offset.get(), n_events));
+    }
+
+    /// Moves a bookmark past a message, unless it is further already.
+    pub(crate) fn pass(&mut self, message: &Message, stamp: Option<&Stamp>) {
+        let (bookmark, next) = (self.change(message.at.partition), message.at.offset.next().get());
+        if bookmark.next < next {
+            (bookmark.next, bookmark.accounted) = (next, bookmark.accounted.max(Some(next)));
+            (bookmark.last, bookmark.partly_stored) = (Some(LastMessage::of(message)), None);
+            bookmark.known_through_ms.take_if(|known_ms| *known_ms < message.time_ms);
+            stamp.into_iter().for_each(|stamp| bookmark.stamps.insert(stamp));
+        }
+    }
+
+    pub(crate) fn take_losses(&mut self) -> Vec<String> {
+        mem::take(&mut self.losses)
+    }
+
+    /// The encoded bookmarks that have changed since the last call.
+    pub(crate) fn take_changes(&mut self) -> BTreeMap<u32, Bytes> {
+        let changed = mem::take(&mut self.changed).into_iter();
+        changed
+            .filter_map(|it| Some((it, codec::encode(self.by_partition.get(&it)?).into())))
+            .collect()
+    }
+
+    fn rewind(&mut self, partition: u32) {
+        self.losses.push(format!(
+            "{} was created again at the broker, or has lost its newest messages. The bridge reads it from its start. \
+             Messages that it had not read yet are lost.",
+            self.remote,
+        ));
+        let Bookmark { last, known_through_ms, stamps, .. } = mem::take(self.change(partition));
+        let last_ms = last.map(|it| it.time_ms).filter(|_| self.has_ordered_times);
+        let known_through_ms = known_through_ms.max(last_ms);
+        *self.change(partition) = Bookmark { known_through_ms, stamps, ..Bookmark::default() };
+    }
+
+    fn change(&mut self, partition: u32) -> &mut Bookmark {
+        self.changed.insert(partition);
+        self.by_partition.entry(partition).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings_types::offset::EventPosition;
+
+    use super::*;
+
+    fn message(offset: u64, time_ms: u64) -> Message {
+        Message { at: EventPosition::new(0, offset), time_ms, ..Message::default() }
+    }
+
+    fn extent(oldest: u64, end: u64) -> Extent {
+        Extent { oldest, end, ..Extent::default() }
+    }
+
+    /// The bookmarks of the next reader, after the message with offset 5 and time 100 was committed.
+    fn after_five(has_ordered_times: bool) -> Bookmarks {
+        let mut first = Bookmarks::decode("orders", has_ordered_times, &BTreeMap::new()).unwrap();
+        assert_eq!(first.resume(extent(2, 9), Some(5)), 5);
+        first.pass(&message(5, 100), None);
+        assert!(first.take_losses().is_empty());
+        Bookmarks::decode("orders", has_ordered_times, &first.take_changes()).unwrap()
+    }
+
+    #[test]
+    fn the_position_at_the_broker_counts_only_for_the_first_read() {
+        for acknowledged in [None, Some(3), Some(9)] {
+            let mut bookmarks = after_five(true);
+            assert_eq!(bookmarks.resume(extent(2, 9), acknowledged), 6);
+            assert!(
+                bookmarks.check_history(&message(5, 100)) && bookmarks.take_losses().is_empty()
+            );
+            assert_eq!([5, 6].map(|it| bookmarks.has_read(&message(it, 100))), [true, false]);
+        }
+    }
+
+    #[test]
+    fn a_partition_with_another_history_is_read_from_its_start() {
+        for (has_ordered_times, end) in [(true, 4), (true, 9), (false, 4), (false, 9)] {
+            let mut bookmarks = after_five(has_ordered_times);
+            assert!(end < 5 || !bookmarks.check_history(&message(5, 200)));
+            assert_eq!(bookmarks.resume(extent(1, end), None), 1);
+            assert_eq!(bookmarks.take_losses().len(), 1);
+            assert_eq!(bookmarks.has_read(&message(1, 90)), has_ordered_times);
+            assert!(!bookmarks.has_read(&message(2, 200)));
+        }
+    }
+
+    #[test]
+    fn only_unread_offsets_count_as_lost_and_only_once() {
+        let mut bookmarks = after_five(true);
+        bookmarks.check_deletions(extent(10, 20), &[message(6, 100), message(7, 100)]);
+        bookmarks.pass(&message(7, 100), None);
+        bookmarks.check_deletions(Extent { is_drained: true, ..extent(10, 20) }, &[]);
+        assert_eq!(bookmarks.resume(extent(20, 20), None), 20);
+        let losses = bookmarks.take_losses();
+        assert!(matches!(&losses[..], [only] if only.contains("up to 2 messages")), "{losses:?}");
+    }
+}

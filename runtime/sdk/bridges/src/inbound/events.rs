@@ -1,0 +1,65 @@
+//! Turns the messages of a bridge into events, and checks them.
+
+use tidings_cloudevents::Binding;
+use tidings_core::error::PublishError;
+use tidings_node::handle::NodeHandle;
+use tidings_types::event::NewEvent;
+use tidings_types::id::TopicId;
+
+use crate::broker::Bridge;
+use crate::message::{Message, Received};
+use crate::refusal::REFUSED_BYTES_MAX;
+
+/// Event type for the whole payload of a refused message, if its report has only the start.
+const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
+
+/// Returns a function that gives the events of a message.
+pub(super) fn decoder(bridge: &Bridge, binding: Binding) -> impl Fn(&Message) -> Vec<Received> {
+    let kind = match bridge.config.r#type.as_str() {
+        "" => format!("{}.v1", bridge.config.topic),
+        kind => kind.to_owned(),
+    };
+    let source = bridge.group();
+    move |message| match message.is_instruction {
+        true => Vec::new(),
+        false => Received::all(message, &binding, (&kind, source.as_str())),
+    }
+}
+
+/// Refuses the events that do not match their schema, and fills in missing keys.
+pub(super) async fn check_schemas(
+    node: &NodeHandle,
+    topic: TopicId,
+    mut events: Vec<&mut Received>,
+) -> Result<(), PublishError> {
+    events.retain(|received| received.check().is_ok());
+    let unchecked: Vec<_> = events.iter().map(|received| received.event_to_check()).collect();
+    let checked = node.check_events(topic, &unchecked, usize::MAX, None).await?;
+    for (idx, key) in checked.keys {
+        let received = events.get_mut(idx).expect("it was checked");
+        if !received.has_key_of_broker {
+            received.fields.key = key;
+        }
+    }
+    for (idx, refusal) in checked.refused {
+        let received = events.get_mut(idx).expect("it was checked");
+        // An empty payload may mark a deletion, which must reach the other side.
+        let is_exempt = received.fields.payload.is_empty()
+            || (refusal.is_about_key() && received.has_key_of_broker);
+        if !is_exempt {
+            received.refuse(refusal.to_string());
+        }
+    }
+    Ok(())
+}
+
+/// The event that keeps a payload which is too long for its report, if it fits. The broker may have no other copy.
+pub(super) fn kept_payload<'a>(
+    received: &'a Received,
+    id: &'a str,
+    time_ms: u64,
+) -> Option<NewEvent<'a>> {
+    let (key, payload) = (received.position.as_bytes(), &received.fields.payload);
+    let event = NewEvent { id, kind: REFUSED_PAYLOAD_KIND, key, time_ms, headers: b"", payload };
+    (REFUSED_BYTES_MAX < payload.len() && event.check().is_ok()).then_some(event)
+}

@@ -1,0 +1,30 @@
+//! The failures of a bridge that reads.
+
+use thiserror::Error;
+use tidings_core::error::PublishError;
+use tidings_node::error::CommandError;
+use tidings_types::codec::DecodeError;
+
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, BrokerError};
+
+/// Why copying was interrupted.
+#[derive(Debug, Error)]
+pub(crate) enum Failure {
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+    #[error("topic: {0}")]
+    Topic(#[from] CommandError),
+    #[error("storing events: {0}")]
+    Publish(#[from] PublishError),
+    #[error("the stored positions: {0}")]
+    Bookmarks(#[from] DecodeError),
+    #[error("the broker has replaced messages that were read")]
+    Rewound,
+}
+
+/// Reports a failure, and waits before the next attempt.
+pub(crate) async fn interrupted(bridge: &Bridge, failure: &Failure, backoff: &mut Backoff) {
+    bridge.status.failed(&failure.to_string(), wall_ms());
+    backoff.wait().await;
+}

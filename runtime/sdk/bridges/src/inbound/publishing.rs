@@ -1,0 +1,159 @@
+//! Stores messages whose position cannot be in the log: they come from RabbitMQ, or go to a topic at a broker.
+//!
+//! After a failure, the bridge reads from the first message without an acknowledgement. So no message is lost, and the
+//! log drops the messages that it recognizes as duplicates.
+
+use std::time::Instant;
+
+use tidings_core::error::PublishError;
+use tidings_node::handle::NodeHandle;
+use tidings_node::handle::publish::RawPublisher;
+use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::id::TopicId;
+use tidings_types::limits::EVENT_BYTES_MAX;
+use tidings_types::name::TopicName;
+use tracing::warn;
+
+use crate::backoff::{Backoff, wall_ms};
+use crate::broker::{Bridge, Reader};
+use crate::inbound::events::{check_schemas, decoder, kept_payload};
+use crate::inbound::failure::{Failure, interrupted};
+use crate::message::{Message, Received};
+use crate::refusal;
+
+/// Publishes the events of these messages in order.
+pub(super) async fn publish<R: Reader>(
+    (bridge, node): (&Bridge, &NodeHandle),
+    topic: TopicId,
+    messages: &[Message],
+) -> Result<(), Failure> {
+    let Some(last) = messages.last() else { return Ok(()) };
+    let mut events: Vec<_> = messages.iter().flat_map(decoder(bridge, R::BINDING)).collect();
+    check_schemas(node, topic, events.iter_mut().collect()).await?;
+    let mut batch = Batch::default();
+    for received in events {
+        match received.check() {
+            Ok(()) => batch.events.push(received),
+            Err(reason) => batch.refused.push((reason, received)),
+        }
+    }
+    let (began, mut backoff) = (Instant::now(), Backoff::new());
+    // A new connection would not help, and some brokers count how often they deliver a message.
+    while let Err(failure) = batch.store(bridge, &node.publisher(), topic).await {
+        if R::HOLD_TIME <= began.elapsed() {
+            return Err(failure);
+        }
+        interrupted(bridge, &failure, &mut backoff).await;
+    }
+    let at = (Some(last.position.clone()), batch.offset);
+    bridge.status.copied(batch.n_stored as u64, at, wall_ms());
+    let n_delivered_before = messages.iter().filter(|it| it.is_repeated).count() as u64;
+    if let n_repeated @ 1.. = n_delivered_before.max(batch.n_duplicates) {
+        bridge.status.repeated(n_repeated);
+    }
+    Ok(())
+}
+
+/// Messages that were read together, and how much of them is stored.
+#[derive(Default)]
+struct Batch {
+    events: Vec<Received>,
+    /// Messages that cannot become events, each with the reason. They must not stop the other
+    /// messages, and must not disappear.
+    refused: Vec<(String, Received)>,
+    /// Whether the last refused message has its report, which a retry must not repeat.
+    is_reported: bool,
+    n_stored: usize,
+    /// Offset of the last stored event.
+    offset: Option<u64>,
+    /// Messages that the topic had already.
+    n_duplicates: u64,
+}
+
+impl Batch {
+    /// Stores the messages that are not stored yet, in order and in as few requests as possible.
+    async fn store(
+        &mut self,
+        bridge: &Bridge,
+        publisher: &RawPublisher,
+        topic: TopicId,
+    ) -> Result<(), Failure> {
+        while let Some(rest) = self.events.get(self.n_stored..).filter(|rest| !rest.is_empty()) {
+            let request = first_request(rest);
+            let n_sent = request.len();
+            let checks: Vec<_> = rest.iter().take(n_sent).map(Received::duplicate_check).collect();
+            match publisher.publish_all(topic, &request, &checks).await {
+                Ok(stored) => {
+                    self.n_stored += n_sent;
+                    self.n_duplicates += stored.iter().filter(|it| it.is_duplicate).count() as u64;
+                    self.offset = stored.last().map(|last| last.position.offset.get());
+                }
+                // A broker that stores the topic has its own limits.
+                Err(PublishError::RefusedByBroker { reason, indexes }) => {
+                    for idx in indexes.iter().rev() {
+                        self.refused
+                            .push((reason.clone(), self.events.remove(self.n_stored + idx)));
+                    }
+                    self.n_stored += n_sent - indexes.len();
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        while let Some((reason, received)) = self.refused.last() {
+            if !self.is_reported {
+                refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
+                self.is_reported = true;
+            }
+            keep_payload(publisher, &bridge.refused_topic(), received).await?;
+            self.refused.pop();
+            self.is_reported = false;
+        }
+        Ok(())
+    }
+}
+
+/// The first events, as many as one request can have.
+pub(crate) fn first_request(events: &[Received]) -> Vec<NewEvent<'_>> {
+    let (mut batch, mut n_bytes) = (Vec::with_capacity(events.len()), 0);
+    for event in events.iter().map(Received::event) {
+        n_bytes += event.encoded_bytes();
+        if EVENT_BYTES_MAX < n_bytes && !batch.is_empty() {
+            break;
+        }
+        batch.push(event);
+    }
+    batch
+}
+
+/// Reports a message that cannot become an event.
+pub(crate) async fn refuse(
+    bridge: &Bridge,
+    publisher: &RawPublisher,
+    topic: &TopicName,
+    reason: &str,
+    received: &Received,
+) -> Result<(), Failure> {
+    let topic = publisher.topic(topic).await?;
+    let Received { position, fields, .. } = received;
+    let payload = refusal::report(position, reason, fields).to_string();
+    let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
+    let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload);
+    publisher.publish_all(topic, &[event], &[]).await?;
+    bridge.status.refused();
+    warn!(bridge = bridge.name, position, reason, "message cannot become an event");
+    Ok(())
+}
+
+async fn keep_payload(
+    publisher: &RawPublisher,
+    topic: &TopicName,
+    received: &Received,
+) -> Result<(), Failure> {
+    let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
+    let id = publisher.new_id(time_ms, &mut id);
+    let Some(event) = kept_payload(received, id, time_ms) else { return Ok(()) };
+    match publisher.publish_all(publisher.topic(topic).await?, &[event], &[]).await {
+        Ok(_) | Err(PublishError::RefusedByBroker { .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,55 @@
+//! The positions of the cluster in sources outside of it, such as outboxes and the streams of brokers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_types::effect::Refused;
+use tidings_types::limits::{ALL_BOOKMARKS_BYTES_MAX, SOURCES_MAX};
+
+/// The number and the length before a bookmark in a checkpoint.
+const BOOKMARK_FIXED_BYTES: usize = 12;
+
+/// How far the events of a source are stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// It grows with each batch, from 0.
+    pub position: u64,
+    /// The notes of its reader on each of its parts. The state machine does not interpret them.
+    pub bookmarks: BTreeMap<u32, Bytes>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sources {
+    by_name: Arc<BTreeMap<String, Source>>,
+    bookmarks_bytes: usize,
+}
+
+impl Sources {
+    pub(crate) fn get(&self, name: &str) -> Option<&Source> {
+        self.by_name.get(name)
+    }
+
+    /// Takes the new position of a source, and its changed bookmarks.
+    ///
+    /// # Errors
+    /// If there is no room for them. Nothing is changed.
+    pub(crate) fn advance(&mut self, name: String, change: Source) -> Result<(), Refused> {
+        let (known, size) =
+            (self.get(&name), |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len());
+        let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
+        let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
+        let n_bytes = n_kept.saturating_add(change.bookmarks.values().map(size).sum());
+        if ALL_BOOKMARKS_BYTES_MAX < n_bytes
+            || (known.is_none() && SOURCES_MAX <= self.by_name.len())
+        {
+            return Err(Refused::TooManySources);
+        }
+        self.bookmarks_bytes = n_bytes;
+        let source = Arc::make_mut(&mut self.by_name).entry(name).or_default();
+        source.position = change.position;
+        source.bookmarks.extend(change.bookmarks);
+        Ok(())
+    }
+}
