@@ -10,6 +10,7 @@ use tidings_config::config::{Config, Secret};
 use tidings_config::load;
 use tidings_config::load::{Loaded, Options};
 use tidings_config::origin::Origin;
+use tidings_launcher::cell::cell_dir;
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR};
 use tidings_types::id::NodeId;
 
@@ -26,6 +27,9 @@ pub struct Global {
     /// URL of the node for client commands, as http://host:port; or several, with commas
     #[arg(long, global = true, value_name = "URL")]
     server: Option<String>,
+    /// Which cell of `tidings up --cells` the command is for
+    #[arg(long, global = true, value_name = "NUMBER")]
+    cell: Option<u16>,
     /// File with the access token, which client commands send and a node requires
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
@@ -72,6 +76,8 @@ pub struct Context {
     pub output: Output,
     /// Whether --config was given.
     pub has_config_file: bool,
+    /// The value of --cell.
+    pub cell: Option<u16>,
     options: Options,
 }
 
@@ -83,6 +89,7 @@ impl Context {
             ("--config", global.config.as_ref().map(shown)),
             ("--token-file", global.token_file.as_ref().map(shown)),
             ("--server", global.server.clone()),
+            ("--cell", global.cell.map(|number| number.to_string())),
         ] {
             if let Some(value) = value {
                 output = output.with_node_flag(name, &value);
@@ -94,7 +101,7 @@ impl Context {
             .flag("--token-file", "http.token", token)
             .flag("--server", "client.server", global.server)
             .flag("--timeout", "client.timeout", global.timeout);
-        Ok(Self { output, has_config_file, options })
+        Ok(Self { output, has_config_file, cell: global.cell, options })
     }
 
     /// Configuration of a command that talks to a node.
@@ -173,7 +180,24 @@ impl Context {
     pub fn own_cluster(&self) -> Option<Cluster> {
         let loaded = self.load().ok()?;
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
-        if is_configured { None } else { Cluster::open(Path::new(DEFAULT_DIR)).ok()? }
+        let dir = self.cluster_dir(Path::new(DEFAULT_DIR)).ok()?;
+        if is_configured { None } else { Cluster::open(&dir).ok()? }
+    }
+
+    /// The directory itself, or the cell in it that --cell names. No cell is the default, because a backup or an
+    /// erasure would then seem to cover all cells.
+    pub fn cluster_dir(&self, dir: &Path) -> Result<PathBuf, CliError> {
+        let (cells, shown) = (Cluster::open_cells(dir)?, dir.display());
+        let what = match self.cell.map(|number| (number, cell_dir(dir, number))) {
+            None if cells.is_empty() => return Ok(dir.to_owned()),
+            Some((_, own)) if cells.iter().any(|cell| cell.dir() == own) => return Ok(own),
+            None => format!("{shown} has cells, and this command is for one of them"),
+            Some((number, _)) => format!("there is no cell {number} in {shown}"),
+        };
+        Err(CliError::Usage {
+            what,
+            help: "name a cell, as with --cell 1; `tidings ps` lists them",
+        })
     }
 
     /// Without a configured node, clients talk to the cluster that `tidings up` started here.
@@ -181,7 +205,14 @@ impl Context {
         let loaded = self.load()?;
         let is_configured = SERVER_KEYS.iter().any(|key| loaded.origin(key) != Origin::Default);
         let mut config = loaded.config;
-        if !is_configured && let Some(nodes) = cluster_nodes(dir)? {
+        if is_configured && self.cell.is_some() {
+            let what = "--cell and the settings both say which nodes to ask".to_owned();
+            return Err(CliError::Usage {
+                what,
+                help: "leave out --cell, or --server and --config",
+            });
+        }
+        if !is_configured && let Some(nodes) = cluster_nodes(&self.cluster_dir(dir)?)? {
             let urls: Vec<_> = nodes.iter().flat_map(Config::server_urls).collect();
             config.client.server = urls.join(",");
             if let (true, Some(node)) = (config.client_token().is_empty(), nodes.first()) {

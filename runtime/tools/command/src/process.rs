@@ -100,6 +100,9 @@ pub fn not_started(error: Error) -> CliError {
             "T0115",
             "start it with the settings of its cluster: `tidings serve --config FILE`",
         ),
+        Error::Start(StartError::Cell(_)) => {
+            (ConfigError::EXIT, "T0114", "docs/cells.md explains the settings")
+        }
         Error::Start(StartError::StoredHere { .. }) => {
             (ConfigError::EXIT, "T0114", "choose a new directory with --data")
         }

@@ -23,6 +23,7 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use clap::builder::ArgPredicate::IsPresent;
 use clap::{ArgGroup, ValueEnum};
 use tidings::signals::ShutdownSignal;
 use tidings_checker::history::{Line, jsonl};
@@ -35,6 +36,7 @@ use tidings_command::progress;
 use tidings_config::quantity::{parse_duration, parse_size, show_duration};
 use tidings_launcher::project::Project;
 use tidings_launcher::temporary;
+use tidings_types::cell::{CELLS_MAX, Cell, Partitioner};
 use tidings_types::limits::GROUP_WORKERS_MAX;
 use tidings_types::seam::{Rng, SplitMix};
 
@@ -45,7 +47,7 @@ use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
 use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
 use crate::harness::run::{self, RunPlan, Screen};
-use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault};
+use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault, Victim};
 use crate::harness::services::GROUPS;
 use crate::harness::user_command::UserCommand;
 use crate::harness::workload::{Stream, TOPIC, Workload};
@@ -67,6 +69,9 @@ const OUTAGE_INTERVAL: Duration = Duration::from_secs(30);
 const BROKER_SUSPENSION: Duration = Duration::from_secs(10);
 /// Handlers must end well within the time that a node waits for them when it stops.
 const HANDLER_TIME_MAX: Duration = Duration::from_secs(5);
+/// The default of --kill-all-every with cells.
+const KILL_CELL_INTERVAL: &str = "40s";
+const PARTITIONS_PER_CELL: u16 = 6;
 /// Short enough to remember.
 const SEED_END: u64 = 1_000_000;
 
@@ -89,7 +94,10 @@ deployed, in any language. The verdict names all that it does not cover, and --c
 
 With --workload bank, one stateful service moves money between accounts instead. A debit emits its \
 credit, and a hold expires by a timer unless it is captured. Afterwards the total must be unchanged, and \
-each account on each node must equal the fold of its events.";
+each account on each node must equal the fold of its events.
+
+With --cells and --broker, the bank runs on several cells, with transfers between them. By default, leaders \
+are killed every 15s and a whole cell every 40s. You may kill and restart the broker meanwhile.";
 
 const LIMITS: &str = "\
 Limits: after SIGKILL the operating system still writes its page cache, so this test cannot detect a \
@@ -104,15 +112,16 @@ codes: 0 no event lost, 1 a guarantee was violated or your program failed, 4 inc
 #[command(about = ABOUT.lines().next(), long_about = ABOUT, after_long_help = LIMITS)]
 #[command(group(ArgGroup::new("own_services").args(["program", "project"])))]
 #[command(group(ArgGroup::new("with_instances").args(["instances", "project"])))]
+#[command(group(ArgGroup::new("bank").args(["workload", "cells"]).multiple(true)))]
 pub struct Args {
     /// Number of nodes: 1, 3, 5, 7 or 9; by default 1, or the number in the project file
     #[arg(long, value_name = "N", value_parser = parse_n_nodes)]
     nodes: Option<u16>,
     /// Another workload instead of the three test services
-    #[arg(long, value_enum, value_name = "NAME", conflicts_with_all = ["program", "publish", "broker", "handler_time", "workers", "keys", "size"])]
+    #[arg(long, value_enum, value_name = "NAME", default_value_if("cells", IsPresent, "bank"), conflicts_with_all = ["program", "publish", "handler_time", "workers", "keys", "size"])]
     workload: Option<OtherWorkload>,
     /// Number of accounts of the bank; four of them are hot
-    #[arg(long, default_value_t = 10_000, requires = "workload", value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000_000))]
+    #[arg(long, default_value_t = 10_000, requires = "bank", value_name = "N", value_parser = clap::value_parser!(u32).range(4..=1_000_000))]
     accounts: u32,
     /// Delete the events of the bank at this age, which must be longer than any outage
     #[arg(long, requires = "workload", value_parser = parse_duration, value_name = "DURATION")]
@@ -129,9 +138,16 @@ pub struct Args {
     /// Run the test services in this many instances, and not in the nodes
     #[arg(long, value_name = "N", conflicts_with = "program", value_parser = clap::value_parser!(u16).range(1..=20))]
     instances: Option<u16>,
-    /// Broker that stores the events, such as nats://127.0.0.1:4222; killed processes lose their data
-    #[arg(long, value_name = "URL", conflicts_with_all = ["nodes", "grow_to", "replace_every", "kill_all_every", "partition_every", "project", "instances"])]
+    /// Broker that stores the events, such as nats://127.0.0.1:4222; without --cells, killed processes lose their data
+    #[arg(long, value_name = "URL", conflicts_with_all = ["grow_to", "replace_every", "partition_every", "project", "instances"])]
     broker: Option<String>,
+    /// Run the bank on this many cells, each with --nodes nodes; --kill-all-every then kills one whole cell
+    #[arg(long, value_name = "N", requires = "broker", value_parser = clap::value_parser!(u16).range(2..=i64::from(CELLS_MAX)))]
+    #[arg(conflicts_with_all = ["program", "project", "publish", "instances", "handler_time", "workers", "keys", "size", "retention", "restore", "processes", "join_every", "grow_to", "replace_every", "partition_every", "break_every", "outage_every"])]
+    cells: Option<u16>,
+    /// Twice suspend a sending node while this many other ids pass through the receiving cell; 200000 fill its window
+    #[arg(long, value_name = "N", requires = "cells", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    ids: Option<u32>,
     /// Name of the topic at the broker, which must be empty; by default a new one
     #[arg(long, requires = "broker", conflicts_with = "publish", value_name = "NAME")]
     topic: Option<String>,
@@ -166,10 +182,11 @@ pub struct Args {
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
     /// Which processes are killed, suspended and cut off
-    #[arg(long, value_enum, default_value_t = Victims::Any, value_name = "WHICH")]
+    #[arg(long, value_enum, default_value_t = Victims::Any, default_value_if("cells", IsPresent, "leader"), value_name = "WHICH")]
     kill: Victims,
     /// Interval between SIGKILLs to all processes at once, or to all instances with --kill instance; 0s disables them
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
+    #[arg(default_value_if("cells", IsPresent, KILL_CELL_INTERVAL))]
     kill_all_every: Duration,
     /// Interval between SIGKILLs to the dependencies of the project, such as its database, one after the other; 0s disables them
     #[arg(long, default_value = "0s", requires = "project", value_parser = parse_duration, value_name = "DURATION")]
@@ -242,7 +259,7 @@ impl Args {
         let is_changing = !changes.is_zero()
             || !self.deploy.is_empty()
             || !self.canary.is_empty()
-            || self.broker.is_some() && !self.pause_every.is_zero()
+            || self.is_stateless() && !self.pause_every.is_zero()
             || self.grow_to.is_some();
         if is_changing { Duration::ZERO } else { KILL_INTERVAL }
     }
@@ -255,6 +272,18 @@ impl Args {
         let has_database =
             self.publish_file().is_none() && self.workload.is_none() && self.broker.is_none();
         asked.unwrap_or(if is_usual && has_database { usual } else { Duration::ZERO })
+    }
+
+    /// The cells of the run, if it has any.
+    fn all_cells(&self) -> Vec<Cell> {
+        let Some((n_cells, url)) = self.cells.zip(self.broker.as_ref()) else { return Vec::new() };
+        let (n_partitions, partitioner) = (n_cells * PARTITIONS_PER_CELL, Partitioner::of_url(url));
+        (1..=n_cells).map(|number| Cell { number, n_cells, n_partitions, partitioner }).collect()
+    }
+
+    /// Whether the processes share the topics of a broker, and are no cluster.
+    const fn is_stateless(&self) -> bool {
+        self.broker.is_some() && self.cells.is_none()
     }
 
     const fn has_instances(&self) -> bool {
@@ -298,6 +327,14 @@ impl Args {
     /// Refuses faults that would hit nothing.
     fn check(&self, n_nodes: u16, project: Option<&Project>) -> Result<(), CliError> {
         let usage = |what: &str, help| Err(CliError::Usage { what: what.to_owned(), help });
+        let needs_cluster =
+            self.nodes.is_some() || self.workload.is_some() || !self.kill_all_every.is_zero();
+        if self.is_stateless() && needs_cluster {
+            return usage(
+                "with --broker, only cells take --nodes, --workload and --kill-all-every",
+                "add --cells 2",
+            );
+        }
         if !self.kill_dependency_every.is_zero()
             && project.is_none_or(|it| it.dependencies.is_empty())
         {
@@ -411,6 +448,8 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     output.hint(&format!(
         "{}, fdatasync before each ack   seed {seed}\n{} events/s for {}, {} faults planned",
         match (&args.broker, plan.system.n_first) {
+            (Some(_), n_nodes) if args.cells.is_some() =>
+                format!("{n_nodes} nodes in {} cells", plan.system.n_cells),
             (Some(_), _) => format!("{} processes at a broker", args.processes),
             (None, 1) => "one node".to_owned(),
             (None, n_nodes) => format!("{n_nodes} nodes"),
@@ -434,7 +473,8 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let failed = |error| file_failed(&history, &error);
     if args.workload == Some(OtherWorkload::Bank) {
         let restore = args.restore.then(|| setup::restore(&dir, &history)).transpose()?;
-        let bank = BankPlan { n_accounts: args.accounts, retention: args.retention, restore };
+        let Args { accounts: n_accounts, retention, ids: n_ids, .. } = args;
+        let bank = BankPlan { n_accounts, retention, restore, cells: args.all_cells(), n_ids };
         let ran = runtime.block_on(bank_run::run((plan, &bank), screen, signal.wait()));
         let (books, doubts) = ran.map_err(failed)?;
         output.hint("checking the books");
@@ -471,15 +511,16 @@ fn plan(
         }
     };
     let workload = Workload { seed, wall, streams };
-    let n_first = if args.broker.is_some() { args.processes } else { n_nodes };
+    let n_first = if args.is_stateless() { args.processes } else { n_nodes };
     let faults = args.faults(n_first, &programs(args, project, &workload)?.1);
-    let planned = schedule::plan(seed, args.wall, faults);
+    let planned = plan_faults(args, seed, faults);
     let attempts_max = if allowed.is_none() { ATTEMPTS_MAX } else { 0 };
     let joins = |planned: &&ScheduledFault| matches!(planned.fault, Fault::Join | Fault::Replace);
     let n_later = planned.iter().filter(joins).count() as u16;
     let log = folder.join(&name);
     let (broker, dead_letters) = plan_broker(args, &workload, (&dir, &log))?.unzip();
     let nodes = match broker {
+        Some(_) if args.cells.is_some() => Vec::new(),
         Some(_) => temporary::lone_nodes(dir.scratch(), n_first)?,
         None => temporary::cluster(dir.scratch(), n_first, n_later)?,
     };
@@ -490,11 +531,12 @@ fn plan(
     let project = moved.as_ref();
     let (program, deployments) = programs(args, project, &workload)?;
     let is_alone = nodes.len() == 1 && deployments.is_empty();
-    let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), &program, &dir, &log)?;
+    let processes = setup::nodes(&nodes, is_alone, broker.as_ref(), None, &program, &dir, &log)?;
     let system = System { processes, n_nodes: n_first + n_later, n_first, ..System::default() };
     let has_proxies = !args.partition_every.is_zero();
     let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, project, system };
-    let system = builder.build(deployments)?;
+    let mut system = builder.build(deployments)?;
+    add_cells(&mut system, args, broker.as_ref(), &program, (&dir, &log))?;
     let history = folder.join(format!("{name}.jsonl"));
     let [load, check] = args.user_commands(file.as_ref(), project, &log);
     let plan = RunPlan {
@@ -509,9 +551,39 @@ fn plan(
         attempts_max,
         allowed,
         history,
-        dead_letters,
+        dead_letters: dead_letters.filter(|_| args.is_stateless()),
     };
     Ok((plan, dir, held))
+}
+
+fn plan_faults(args: &Args, seed: u64, faults: Faults) -> Vec<ScheduledFault> {
+    let mut planned = schedule::plan(seed, args.wall, faults);
+    if args.cells.and(args.ids).is_some() {
+        for (at, kills_cell) in [(args.wall / 3, false), (args.wall * 2 / 3, true)] {
+            let fault = Fault::Flood { kills_cell };
+            planned.push(ScheduledFault { at, fault, victim: Victim::Leader });
+        }
+        planned.sort_by_key(|planned| planned.at);
+    }
+    planned
+}
+
+/// Adds the nodes of all cells to a system that has the size of one cell, and no processes yet.
+fn add_cells(
+    system: &mut System,
+    args: &Args,
+    broker: Option<&Broker>,
+    program: &[String],
+    (dir, log): (&Dir, &Path),
+) -> Result<(), CliError> {
+    let Some(n_cells) = args.cells else { return Ok(()) };
+    let clusters = temporary::cells(dir.scratch(), n_cells, system.n_first)?;
+    for (cell, nodes) in args.all_cells().iter().zip(&clusters) {
+        system.processes.extend(setup::nodes(nodes, false, broker, Some(cell), program, dir, log)?);
+    }
+    let n_nodes = system.processes.len() as u16;
+    (system.n_cells, system.n_nodes, system.n_first) = (n_cells, n_nodes, n_nodes);
+    Ok(())
 }
 
 /// The broker of the run, if it has one, and the node that copies the dead letters back from there.
@@ -620,6 +692,8 @@ fn command(args: &Args, seed: u64) -> String {
     let victims = args.kill.to_possible_value().expect("no value is skipped");
     let path = |path: &Path| path.display().to_string();
     let interval = |asked: Option<Duration>| asked.map(show_duration).unwrap_or_default();
+    let (usual_victims, usual_kill_all) =
+        if args.cells.is_some() { ("leader", KILL_CELL_INTERVAL) } else { ("any", "0s") };
     let asked = [
         (
             "workload",
@@ -632,6 +706,8 @@ fn command(args: &Args, seed: u64) -> String {
         ("nodes", args.nodes.unwrap_or_default().to_string(), "0"),
         ("instances", args.instances.unwrap_or_default().to_string(), "0"),
         ("broker", args.broker.clone().unwrap_or_default(), ""),
+        ("cells", args.cells.unwrap_or_default().to_string(), "0"),
+        ("ids", args.ids.unwrap_or_default().to_string(), "0"),
         ("topic", args.topic.clone().unwrap_or_default(), ""),
         ("processes", args.processes.to_string(), "3"),
         ("join-every", show_duration(args.join_every), "0s"),
@@ -642,8 +718,8 @@ fn command(args: &Args, seed: u64) -> String {
         ("handler-time", show_duration(args.handler_time), "200ms"),
         ("workers", args.workers.to_string(), "16"),
         ("kill-every", interval(args.kill_every), ""),
-        ("kill", victims.get_name().to_owned(), "any"),
-        ("kill-all-every", show_duration(args.kill_all_every), "0s"),
+        ("kill", victims.get_name().to_owned(), usual_victims),
+        ("kill-all-every", show_duration(args.kill_all_every), usual_kill_all),
         ("kill-dependency-every", show_duration(args.kill_dependency_every), "0s"),
         ("pause-every", show_duration(args.pause_every), "0s"),
         ("partition-every", show_duration(args.partition_every), "0s"),
@@ -751,6 +827,9 @@ mod tests {
         let bank = "--workload bank --accounts 50 --retention 30s --nodes 3 --restore";
         let flags: Vec<_> = bank.split(' ').collect();
         assert_eq!(asked(&flags), format!("tidings verify --seed 8123 {bank}"));
+        let cells = "--accounts 50 --nodes 3 --broker b --cells 2 --ids 9 --kill-all-every 0s";
+        let flags: Vec<_> = cells.split(' ').collect();
+        assert_eq!(asked(&flags), format!("tidings verify --seed 8123 --workload bank {cells}"));
         for bad in [["--scale-every", "1s"], ["--deploy", "a=b"], ["--publish", "verify.toml"]] {
             assert!(
                 Line::try_parse_from([["verify"].as_slice(), &bad].concat()).is_err(),

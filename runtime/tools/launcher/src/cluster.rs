@@ -13,8 +13,10 @@ use tidings_config::config::{ClientConfig, Config, Secret};
 use tidings_config::file::file_of;
 use tidings_config::key::variable;
 use tidings_link::certs::{AUTHORITY, AUTHORITY_KEY};
+use tidings_types::cell::CELLS_MAX;
 use tidings_types::id::NodeId;
 
+use crate::cell::{CellFlags, cell_dir};
 use crate::daemon::{DATA, Daemon, OWN_NAME, Stopped};
 use crate::error::LaunchError;
 use crate::files::{absolute, make_private_dir, removed, write_private_file};
@@ -78,6 +80,7 @@ struct ClusterFile {
     /// The largest id that was ever given to a node.
     #[serde(default)]
     newest: u32,
+    cell: Option<CellFlags>,
 }
 
 impl Cluster {
@@ -126,10 +129,37 @@ impl Cluster {
             ports: ports.collect(),
             joined: BTreeSet::new(),
             newest: 0,
+            cell: None,
         };
         let cluster = Self { dir: dir.to_owned(), file };
         cluster.write_file()?;
         Ok(cluster)
+    }
+
+    /// Opens the cells in this directory, in the order of their numbers.
+    pub fn open_cells(dir: &Path) -> Result<Vec<Self>, LaunchError> {
+        (1..=CELLS_MAX)
+            .filter_map(|number| Self::open(&cell_dir(dir, number)).transpose())
+            .collect()
+    }
+
+    pub fn cell(&self) -> Option<&CellFlags> {
+        self.file.cell.as_ref()
+    }
+
+    /// From now on, nodes start as this cell.
+    pub fn set_cell(&mut self, cell: CellFlags) -> Result<(), LaunchError> {
+        self.file.cell = Some(cell);
+        self.write_file()
+    }
+
+    /// The part of a project that runs here. Only the first cell has the dependencies, the setup and the fixed ports.
+    pub fn part_of(&self, mut project: Project) -> Project {
+        if self.cell().is_some_and(|cell| 1 < cell.number) {
+            (project.dependencies, project.setup) = (Vec::new(), None);
+            project.services.iter_mut().for_each(|service| service.first_port = None);
+        }
+        project
     }
 
     pub fn dir(&self) -> &Path {
@@ -162,7 +192,7 @@ impl Cluster {
     }
 
     /// The URLs of the nodes, with commas.
-    pub(crate) fn servers(&self) -> String {
+    pub fn servers(&self) -> String {
         let configs: Vec<_> = self.nodes().iter().filter_map(|node| node.config().ok()).collect();
         configs.iter().flat_map(Config::server_urls).collect::<Vec<_>>().join(",")
     }
@@ -297,6 +327,9 @@ impl Cluster {
         let file = absolute(&node.settings_file())?.display().to_string();
         command.variables.push(("TIDINGS_CONFIG".to_owned(), file));
         command.variables.extend(self.file.variables.clone());
+        for (_, key, value) in self.cell().into_iter().flat_map(CellFlags::settings) {
+            command.variables.extend(value.map(|value| (variable(key), value)));
+        }
         write_private_file(&node.dir.join(VARIABLES), &self.variables_text())?;
         command.work_dir = Some(self.file.work_dir.clone());
         Ok(StartedNode { launch: node.daemon().start(command)?, node })
@@ -345,6 +378,10 @@ impl Cluster {
 
 /// A command line for the cluster in this directory.
 pub fn command_for(dir: &Path, command: &str) -> String {
+    let cell = Cluster::open(dir).ok().flatten().and_then(|cluster| cluster.file.cell);
+    if let Some((cell, parent)) = cell.zip(dir.parent()) {
+        return command_for(parent, &format!("{command} --cell {}", cell.number));
+    }
     if dir == Path::new(DEFAULT_DIR) {
         return command.to_owned();
     }

@@ -55,6 +55,8 @@ pub mod lone_node;
 
 pub mod node;
 
+pub mod cell;
+
 pub mod cluster;
 
 pub mod readiness;

@@ -9,7 +9,9 @@ use tidings_config::nodes::show_nodes;
 use tidings_link::certs;
 use tidings_types::id::NodeId;
 
+use crate::cell::cell_dir;
 use crate::error::LaunchError;
+use crate::files::make_private_dir;
 use crate::ports;
 use crate::process::NodeCommand;
 
@@ -47,7 +49,29 @@ impl TemporaryNode {
 /// and their data is in `dir/n1` and so on. `n_first` nodes start together, and `n_later` nodes join
 /// them later. A single node is a lone node.
 pub fn cluster(dir: &Path, n_first: u16, n_later: u16) -> Result<Vec<TemporaryNode>, LaunchError> {
-    let mut nodes = lone_nodes(dir, n_first + n_later)?;
+    connect(dir, lone_nodes(dir, n_first + n_later)?, n_first)
+}
+
+/// Several clusters of `n_nodes` nodes, in `dir/cell-1` and so on. No two nodes have the same port.
+pub fn cells(
+    dir: &Path,
+    n_cells: u16,
+    n_nodes: u16,
+) -> Result<Vec<Vec<TemporaryNode>>, LaunchError> {
+    let ports = ports::choose(0, n_cells * n_nodes)?;
+    let cell = |(number, ports): (u16, &[u16])| {
+        let dir = cell_dir(dir, number);
+        make_private_dir(&dir)?;
+        connect(&dir, with_ports(&dir, ports), n_nodes)
+    };
+    (1..).zip(ports.chunks(n_nodes.into())).map(cell).collect()
+}
+
+fn connect(
+    dir: &Path,
+    mut nodes: Vec<TemporaryNode>,
+    n_first: u16,
+) -> Result<Vec<TemporaryNode>, LaunchError> {
     if nodes.len() == 1 {
         return Ok(nodes);
     }
@@ -68,11 +92,15 @@ pub fn cluster(dir: &Path, n_first: u16, n_later: u16) -> Result<Vec<TemporaryNo
 
 /// As [`cluster`], for nodes that do not know each other.
 pub fn lone_nodes(dir: &Path, n_nodes: u16) -> Result<Vec<TemporaryNode>, LaunchError> {
+    Ok(with_ports(dir, &ports::choose(0, n_nodes)?))
+}
+
+fn with_ports(dir: &Path, ports: &[u16]) -> Vec<TemporaryNode> {
     let node = |(id, port): (NodeId, u16)| {
         let data = dir.join(id.to_string());
         TemporaryNode { id, port, data, cluster: ClusterConfig::default() }
     };
-    Ok((1..).map(NodeId::new).zip(ports::choose(0, n_nodes)?).map(node).collect())
+    (1..).map(NodeId::new).zip(ports.iter().copied()).map(node).collect()
 }
 
 /// The node `n1` alone, with a free port and with its data in `dir/n1`.

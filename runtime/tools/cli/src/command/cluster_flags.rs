@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use serde::Serialize;
+use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::Output;
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
@@ -11,7 +13,9 @@ use tidings_launcher::instance::Instance;
 use tidings_launcher::project::Project;
 use tidings_launcher::readiness::ProcessReport;
 
-#[derive(Debug, clap::Args)]
+const REPORT_HEADER: [&str; 5] = ["NAME", "PID", "URL", "ROLE", "STATE"];
+
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ClusterFlags {
     /// Directory of the cluster
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DIR)]
@@ -28,9 +32,28 @@ pub(crate) struct ProcessNames {
     pub(super) cluster: ClusterFlags,
 }
 
+/// A line of a list that can cover several cells.
+#[derive(Serialize)]
+pub(super) struct InCell<T> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cell: Option<u16>,
+    #[serde(flatten)]
+    item: T,
+}
+
 impl ClusterFlags {
-    pub(super) fn open(&self) -> Result<Cluster, CliError> {
-        Cluster::open(&self.dir)?.ok_or_else(|| CliError::Node {
+    /// The cluster, or the cell that --cell names, or else all cells.
+    pub(super) fn open_all(&self, context: &Context) -> Result<Vec<Cluster>, CliError> {
+        let cells = Cluster::open_cells(&self.dir)?;
+        Ok(if cells.is_empty() || context.cell.is_some() {
+            vec![self.open(context)?]
+        } else {
+            cells
+        })
+    }
+
+    pub(super) fn open(&self, context: &Context) -> Result<Cluster, CliError> {
+        Cluster::open(&context.cluster_dir(&self.dir)?)?.ok_or_else(|| CliError::Node {
             exit: 1,
             code: "T0613",
             what: format!("there is no cluster in {}", self.dir.display()),
@@ -40,8 +63,8 @@ impl ClusterFlags {
 }
 
 impl ProcessNames {
-    pub(super) fn open(&self) -> Result<(Cluster, Vec<Daemon>), CliError> {
-        let cluster = self.cluster.open()?;
+    pub(super) fn open(&self, context: &Context) -> Result<(Cluster, Vec<Daemon>), CliError> {
+        let cluster = self.cluster.open(context)?;
         let daemons = find(&cluster, &self.names)?;
         Ok((cluster, daemons))
     }
@@ -80,7 +103,7 @@ pub(super) fn project_of(cluster: &Cluster) -> Result<Project, CliError> {
         what: format!("the cluster in {} runs no project", cluster.dir().display()),
         help: "list your programs in tidings.project.toml, and run `tidings up`",
     })?;
-    Ok(Project::load(file)?)
+    Ok(cluster.part_of(Project::load(file)?))
 }
 
 /// Reports the progress of a deployment.
@@ -110,17 +133,45 @@ pub(super) fn how_stopped(stopped: &Stopped) -> String {
     }
 }
 
+pub(super) fn in_cell<T>(cluster: &Cluster, items: Vec<T>) -> Vec<InCell<T>> {
+    let cell = cluster.cell().map(|cell| cell.number);
+    items.into_iter().map(|item| InCell { cell, item }).collect()
+}
+
+/// Prints a list. If there are cells, its first column names them.
+pub(super) fn list_by_cell<T: Serialize>(
+    output: &Output,
+    lines: &[InCell<T>],
+    header: &[&str],
+    columns: impl Fn(&T) -> Vec<String>,
+) -> Result<(), CliError> {
+    let first = lines.iter().any(|line| line.cell.is_some()).then_some("CELL");
+    output.list(lines, &[first.as_slice(), header].concat(), |line| {
+        line.cell.iter().map(u16::to_string).chain(columns(&line.item)).collect()
+    })
+}
+
 /// Prints the state of nodes and instances.
 pub(super) fn show(output: &Output, reports: &[ProcessReport]) -> Result<(), CliError> {
-    output.list(reports, &["NAME", "PID", "URL", "ROLE", "STATE"], |report| {
-        let reason = report.reason.as_ref().map(|reason| format!(": {reason}"));
-        let dash = || "-".to_owned();
-        vec![
-            report.name.to_string(),
-            report.pid.map_or_else(dash, |pid| pid.to_string()),
-            report.url.clone(),
-            report.role.clone().unwrap_or_else(dash),
-            format!("{}{}", report.state, reason.unwrap_or_default()),
-        ]
-    })
+    output.list(reports, &REPORT_HEADER, report_columns)
+}
+
+/// As [`show`], for processes that may belong to several cells.
+pub(super) fn show_by_cell(
+    output: &Output,
+    reports: &[InCell<ProcessReport>],
+) -> Result<(), CliError> {
+    list_by_cell(output, reports, &REPORT_HEADER, report_columns)
+}
+
+fn report_columns(report: &ProcessReport) -> Vec<String> {
+    let reason = report.reason.as_ref().map(|reason| format!(": {reason}"));
+    let dash = || "-".to_owned();
+    vec![
+        report.name.to_string(),
+        report.pid.map_or_else(dash, |pid| pid.to_string()),
+        report.url.clone(),
+        report.role.clone().unwrap_or_else(dash),
+        format!("{}{}", report.state, reason.unwrap_or_default()),
+    ]
 }

@@ -2,8 +2,9 @@
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
+use tidings_launcher::cluster::{Cluster, command_for};
 
-use crate::command::cluster_flags::{ClusterFlags, how_stopped};
+use crate::command::cluster_flags::{ClusterFlags, how_stopped, in_cell, list_by_cell};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -15,18 +16,25 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (cluster, output) = (args.cluster.open()?, &context.output);
-    let stopped = cluster.stop().await?;
-    output.list(&stopped, &["NAME", "STOPPED"], |it| vec![it.name.to_string(), how_stopped(it)])?;
-    let dir = args.cluster.dir.display();
-    if args.wipe {
-        let up = cluster.command("tidings up");
-        cluster.wipe()?;
-        output.hint(&format!("removed {dir}"));
-        output.next_here(&[&up]);
-    } else {
-        output.hint(&format!("the data stays in {dir}"));
-        output.next_here(&[&cluster.command("tidings up")]);
+    let (clusters, output) = (args.cluster.open_all(context)?, &context.output);
+    let mut stopped = Vec::new();
+    // The first cell runs the dependencies of all cells.
+    for cluster in clusters.iter().rev() {
+        stopped.extend(in_cell(cluster, cluster.stop().await?));
     }
+    list_by_cell(output, &stopped, &["NAME", "STOPPED"], |it| {
+        vec![it.name.to_string(), how_stopped(it)]
+    })?;
+    let dirs: Vec<_> = clusters.iter().map(|it| it.dir().display().to_string()).collect();
+    if args.wipe {
+        if clusters.iter().any(|cluster| cluster.cell().is_some()) {
+            output.hint("the broker keeps its topics, and new cells would read them again");
+        }
+        clusters.into_iter().try_for_each(Cluster::wipe)?;
+        output.hint(&format!("removed {}", dirs.join(", ")));
+    } else {
+        output.hint(&format!("the data stays in {}", dirs.join(", ")));
+    }
+    output.next_here(&[&command_for(&args.cluster.dir, "tidings up")]);
     Ok(())
 }

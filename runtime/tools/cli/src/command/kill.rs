@@ -42,7 +42,7 @@ impl Done {
 
 /// Ends processes at once, as a crash would.
 pub(crate) async fn kill(context: &Context, names: ProcessNames) -> Result<(), CliError> {
-    let (cluster, daemons) = names.open()?;
+    let (cluster, daemons) = names.open(context)?;
     let mut rows = Vec::new();
     for daemon in &daemons {
         rows.push(Done::new(daemon, daemon.kill().await?, "killed"));
@@ -52,7 +52,7 @@ pub(crate) async fn kill(context: &Context, names: ProcessNames) -> Result<(), C
 
 /// Stops processes for a while: their connections stay open, but nothing answers.
 pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), CliError> {
-    let (cluster, daemons) = names.open()?;
+    let (cluster, daemons) = names.open(context)?;
     let mut rows = Vec::new();
     for daemon in &daemons {
         let pid = daemon.signal(Signal::STOP)?;
@@ -70,7 +70,7 @@ pub(crate) async fn pause(context: &Context, names: ProcessNames) -> Result<(), 
 
 /// Continues suspended processes, starts stopped processes again, and waits until they are ready.
 pub(crate) async fn revive(context: &Context, names: ProcessNames) -> Result<(), CliError> {
-    let (cluster, daemons) = names.open()?;
+    let (cluster, daemons) = names.open(context)?;
     let is_named = |daemon: Daemon| daemons.iter().any(|named| named.name == daemon.name);
     let mut nodes = cluster.nodes();
     nodes.retain(|node| is_named(node.daemon()));

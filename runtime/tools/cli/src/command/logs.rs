@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (cluster, output) = (args.cluster.open()?, &context.output);
+    let (cluster, output) = (args.cluster.open(context)?, &context.output);
     let daemons = find(&cluster, &args.names)?;
     let mut logs = Vec::new();
     for daemon in &daemons {

@@ -145,7 +145,7 @@ async fn continue_without(context: &Context, nodes: &[NodeId]) -> Result<(), Cli
 
 /// Prepares the directory of a new node. It joins when it starts.
 async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
-    let mut cluster = flags.open()?;
+    let mut cluster = flags.open(context)?;
     let status = context.client_of(&flags.dir)?.call(ShowStatus::request()).await?;
     let node = cluster.add_node(status.next_node.parse().ok())?;
     let settings = cluster.settings_for_new_node()?;

@@ -2,9 +2,10 @@
 
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
+use tidings_launcher::cluster::command_for;
 use tidings_launcher::readiness::{ProcessState, reports};
 
-use crate::command::cluster_flags::{ClusterFlags, find, show};
+use crate::command::cluster_flags::{ClusterFlags, find, in_cell, show_by_cell};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -16,19 +17,26 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let cluster = args.cluster.open()?;
-    let named = find(&cluster, &args.names)?;
-    let mut reports = reports(&cluster).await?;
-    reports.retain(|report| named.is_empty() || named.iter().any(|it| it.name == report.name));
-    show(&context.output, &reports)?;
-    let next = match reports.iter().find(|report| report.state != ProcessState::Ready) {
-        Some(report) if report.state == ProcessState::NotReady => {
-            format!("tidings logs {}", report.name)
+    let clusters = args.cluster.open_all(context)?;
+    let first = clusters.first().expect("there is a cluster or a cell");
+    // One cell with this name is enough.
+    for name in args.names.chunks(1) {
+        if clusters.iter().all(|cluster| find(cluster, name).is_err()) {
+            find(first, name)?;
         }
-        Some(report) => format!("tidings revive {}", report.name),
-        None => "tidings kill n1".to_owned(),
-    };
-    let next = [&next, "tidings down"].map(|command| cluster.command(command));
-    context.output.next_here(&next.each_ref().map(String::as_str));
+    }
+    let (names, mut lines, mut next) = (&args.names, Vec::new(), None);
+    for cluster in &clusters {
+        let mut reports = reports(cluster).await?;
+        reports.retain(|it| names.is_empty() || names.iter().any(|name| it.name.matches(name)));
+        if let Some(report) = reports.iter().find(|report| report.state != ProcessState::Ready) {
+            let verb = if report.state == ProcessState::NotReady { "logs" } else { "revive" };
+            next.get_or_insert(cluster.command(&format!("tidings {verb} {}", report.name)));
+        }
+        lines.extend(in_cell(cluster, reports));
+    }
+    show_by_cell(&context.output, &lines)?;
+    let next = next.unwrap_or_else(|| first.command("tidings kill n1"));
+    context.output.next_here(&[&next, &command_for(&args.cluster.dir, "tidings down")]);
     Ok(())
 }

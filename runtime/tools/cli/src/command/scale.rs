@@ -46,7 +46,7 @@ pub(crate) struct RestartArgs {
 }
 
 pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliError> {
-    let (cluster, output) = (&args.cluster.open()?, &context.output);
+    let (cluster, output) = (&args.cluster.open(context)?, &context.output);
     let project = &project_of(cluster)?;
     let mut counts = Vec::new();
     for (name, n_instances) in args.counts {
@@ -77,7 +77,7 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
 }
 
 pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
-    let (cluster, output) = (&args.cluster.open()?, &context.output);
+    let (cluster, output) = (&args.cluster.open(context)?, &context.output);
     let project = &project_of(cluster)?;
     let instances = find_instances(cluster, &args.names)?;
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };

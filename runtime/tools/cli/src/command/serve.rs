@@ -55,6 +55,7 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         let is_ready = tokio::select! {
             () = process::ready(&running) => true,
             () = signal.wait() => false,
+            error = running.failed() => return Err(process::not_started(error)),
         };
         if !is_ready {
             running.stop().await;
@@ -83,10 +84,13 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
                 format!("ready {}", ready.url)
             })?;
         }
-        signal.wait().await;
+        let ended = tokio::select! {
+            () = signal.wait() => Ok(()),
+            error = running.failed() => Err(process::not_started(error)),
+        };
         output.hint("shutting down: waiting for running handlers");
         running.stop().await;
-        Ok(())
+        ended
     })
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tidings::api::routes::ShowStatus;
-use tidings::api::{CheckInfo, ProblemInfo, StatusInfo, printable};
+use tidings::api::{CellInfo, CheckInfo, ProblemInfo, StatusInfo, printable};
 use tidings_client::ClientError;
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -111,6 +111,7 @@ fn show(status: &StatusInfo) -> String {
             count_noun(status.groups, "group")
         ),
     ];
+    lines.extend(status.cell.as_ref().map(cell_line));
     let own = status.nodes.iter().find(|it| it.name == *node);
     if let Some(address) = own.and_then(|it| it.instances_address.as_ref()) {
         lines.push(format!("  admits   instances on {address}"));
@@ -137,6 +138,15 @@ fn show(status: &StatusInfo) -> String {
         lines.extend([String::new(), instances_table(&status.instances)]);
     }
     lines.join("\n")
+}
+
+fn cell_line(cell: &CellInfo) -> String {
+    let CellInfo { number, n_cells, partitions, n_partitions, lag, unsent } = cell;
+    let partitions = partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
+    let (lag, unsent) = (lag.map_or_else(|| "unknown".to_owned(), count), count(*unsent));
+    format!(
+        "  cell {number}/{n_cells} partitions {partitions} of {n_partitions}   lag at the broker {lag}   unsent {unsent}"
+    )
 }
 
 /// The problem in one line, and the error behind it in a second line.

@@ -3,11 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::slice;
 
-use tidings_command::context::{Context, parse_n_nodes};
+use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::HTTP_PORT_DEFAULT;
-use tidings_launcher::cluster::Cluster;
+use tidings_config::config::{Config, HTTP_PORT_DEFAULT};
+use tidings_config::load::load;
+use tidings_launcher::cell::{CellFlags, cell_dir};
+use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
 use tidings_launcher::deployment::{Deployment, Step};
 use tidings_launcher::hook::Hook;
 use tidings_launcher::lone_node::LoneNode;
@@ -16,11 +18,14 @@ use tidings_launcher::node::{self, ClusterNode};
 use tidings_launcher::ports;
 use tidings_launcher::project::{DEFAULT_FILE, Project};
 use tidings_launcher::readiness::{reports, wait_until_ready, wait_until_voting};
+use tidings_types::cell::CELLS_MAX;
 use tidings_types::limits::DISK_FREE_BYTES_MIN;
 
-use crate::command::cluster_flags::{ClusterFlags, show, tell_step};
+use crate::command::cluster_flags::{ClusterFlags, in_cell, show, show_by_cell, tell_step};
 
 const NODES_DEFAULT: u16 = 3;
+/// Distance between the first ports of two cells, which leaves room for nine nodes.
+const CELL_PORT_STEP: u16 = 100;
 const MIB: u64 = 1 << 20;
 
 const ABOUT: &str = "\
@@ -34,9 +39,12 @@ If `tidings serve` has left data here, the first node continues with it, and the
 
 If there is a project file, `up` first runs its build, starts its dependencies and runs its setup. After the \
 nodes, it gives each service a credential and starts the instances. \
-Run it again after a change: it starts and stops only as much as is needed.";
+Run it again after a change: it starts and stops only as much as is needed.
 
-#[derive(Debug, clap::Args)]
+With --cells, it starts several such clusters, which divide the keys of some topics among them through a \
+broker. `up`, `ps` and `down` then cover all cells, and other commands need --cell.";
+
+#[derive(Clone, Debug, clap::Args)]
 #[command(about = ABOUT.lines().next(), long_about = ABOUT)]
 pub(crate) struct Args {
     /// Number of nodes: 1, 3, 5, 7 or 9; by default as in the project file, or 3
@@ -48,6 +56,15 @@ pub(crate) struct Args {
     /// Project file; by default the file of the last `up`, or ./tidings.project.toml if it exists
     #[arg(long, value_name = "FILE")]
     project: Option<PathBuf>,
+    /// Start this many clusters as cells, each with -n nodes; each further cell adds 100 to the ports
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(CELLS_MAX)))]
+    cells: Option<u16>,
+    /// Broker between the cells, such as nats://127.0.0.1:4222; by default broker.url
+    #[arg(long, value_name = "URL", requires = "cells")]
+    broker: Option<String>,
+    /// Topics whose keys the cells divide, such as orders,payments; by default broker.topics
+    #[arg(long, value_name = "NAMES", requires = "cells")]
+    topics: Option<String>,
     #[command(flatten)]
     cluster: ClusterFlags,
     /// Program that each node runs, built on Node::from_env(); by default `tidings serve`
@@ -57,14 +74,106 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let output = &context.output;
-    let project = find_project(&args)?;
+    let first_cell = Cluster::open_cells(&args.cluster.dir)?.into_iter().next();
+    let cells = plan_cells(context, &args, first_cell.as_ref().and_then(Cluster::cell))?;
+    let project =
+        find_project(&args, first_cell.as_ref().map_or(args.cluster.dir.as_path(), Cluster::dir))?;
     if let Some(project) = &project {
         run_hook(output, project.build.as_ref()).await?;
         for program in project.programs().filter(|program| 0 < program.n_instances) {
             program.check_program()?;
         }
     }
+    if cells.is_empty() {
+        let cluster = Box::pin(start(context, args, project, None)).await?;
+        return summarize(context, &cluster).await;
+    }
+    for cell in cells {
+        output.hint(&format!("cell {}/{}:", cell.number, cell.n_cells));
+        let own = args_of_cell(&args, cell.number, first_cell.as_ref())?;
+        Box::pin(start(context, own, project.clone(), Some(cell))).await?;
+    }
+    summarize_cells(context, &args.cluster).await
+}
+
+/// The cells to start; none for a plain cluster. `known` is a cell of an earlier `up`.
+fn plan_cells(
+    context: &Context,
+    args: &Args,
+    known: Option<&CellFlags>,
+) -> Result<Vec<CellFlags>, CliError> {
+    let dir = &args.cluster.dir;
+    let n_cells = known.map(|cell| cell.n_cells).or(args.cells).unwrap_or_default();
+    let has_cluster = Cluster::open(dir)?.is_some();
+    if let Some(n_asked) = args.cells.filter(|n_asked| has_cluster || *n_asked != n_cells) {
+        let found = if has_cluster {
+            "a plain cluster".to_owned()
+        } else {
+            count_noun(n_cells.into(), "cell")
+        };
+        let what = format!("{} has {found}, which --cells {n_asked} cannot change", dir.display());
+        let help = "state cannot move between cells; leave out --cells, or choose another --dir";
+        return Err(CliError::Usage { what, help });
+    }
+    if let Some(number) = context.cell.filter(|number| !(1..=n_cells).contains(number)) {
+        let what = format!("there is no cell {number} in {}", dir.display());
+        return Err(CliError::Usage {
+            what,
+            help: "--cells sets the number of cells, and --cell names one",
+        });
+    }
+    let mut cells = Vec::new();
+    for number in (1..=n_cells).filter(|number| context.cell.is_none_or(|it| it == *number)) {
+        let broker = args.broker.clone().or_else(|| known?.broker.clone());
+        let topics = args.topics.clone().or_else(|| known?.topics.clone());
+        let cell = CellFlags { number, n_cells, broker, topics };
+        // Wrong settings must leave no cell behind, because it would fix the number of cells.
+        if known.is_none() && load_settings(context, Some(&cell))?.broker.url.is_empty() {
+            let what = "cells need a broker".to_owned();
+            return Err(CliError::Usage { what, help: "add --broker URL and --topics NAMES" });
+        }
+        cells.push(cell);
+    }
+    Ok(cells)
+}
+
+/// The arguments for one cell. A cell that an earlier `up` has not reached gets the size and the program of `first`.
+fn args_of_cell(args: &Args, number: u16, first: Option<&Cluster>) -> Result<Args, CliError> {
+    let mut own = args.clone();
+    own.cluster.dir = cell_dir(&args.cluster.dir, number);
+    if Cluster::open(&own.cluster.dir)?.is_none() {
+        own.port = own.port.or(Some(HTTP_PORT_DEFAULT));
+        own.nodes = own.nodes.or_else(|| Some(first?.nodes().len() as u16));
+        if let Some(first) = first.filter(|_| args.program.is_empty()) {
+            own.program = first.program().to_vec();
+        }
+    }
+    let distance = (number - 1) * CELL_PORT_STEP;
+    own.port = own.port.map(|port| if port == 0 { 0 } else { port.saturating_add(distance) });
+    Ok(own)
+}
+
+/// The settings from --config, the variables and the flags of a cell.
+fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Config, CliError> {
+    let mut options = context.node_options(&NodeFlags::default()).for_client();
+    for (flag, key, value) in cell.into_iter().flat_map(CellFlags::settings) {
+        options = options.flag(flag, key, value);
+    }
+    Ok(load(options)?.config)
+}
+
+async fn start(
+    context: &Context,
+    args: Args,
+    project: Option<Project>,
+    cell: Option<CellFlags>,
+) -> Result<Cluster, CliError> {
+    let output = &context.output;
     let mut cluster = open_or_create(output, &args, project.as_ref().and_then(|it| it.nodes))?;
+    if let Some(cell) = cell {
+        cluster.set_cell(cell)?;
+    }
+    let project = project.map(|project| cluster.part_of(project));
     let on_step = &|step: Step<'_>| tell_step(output, step);
     if let Some(project) = &project {
         cluster.set_project(project)?;
@@ -76,7 +185,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         restart_outdated_nodes(output, &cluster).await?;
         Deployment { cluster: &cluster, project, on_step }.apply().await?;
     }
-    summarize(context, &cluster).await
+    Ok(cluster)
 }
 
 async fn run_hook(output: &Output, hook: Option<&Hook>) -> Result<(), CliError> {
@@ -119,7 +228,7 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
         let settings = match (context.has_config_file, is_new) {
             (false, true) if has_others => cluster.settings_for_new_node()?,
             (false, false) => node.config()?,
-            _ => context.load()?.config,
+            _ => load_settings(context, cluster.cell())?,
         };
         started.push(cluster.start(node, &settings)?);
     }
@@ -134,8 +243,8 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
 }
 
 /// The file that --project names, or else the file of the last `up`, or else the default file.
-fn find_project(args: &Args) -> Result<Option<Project>, CliError> {
-    let cluster = Cluster::open(&args.cluster.dir)?;
+fn find_project(args: &Args, dir: &Path) -> Result<Option<Project>, CliError> {
+    let cluster = Cluster::open(dir)?;
     let last = cluster.as_ref().and_then(Cluster::project_file);
     let found = last.into_iter().chain([Path::new(DEFAULT_FILE)]).find(|file| file.exists());
     let Some(file) = args.project.as_deref().or(found) else { return Ok(None) };
@@ -164,6 +273,25 @@ async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError>
             &commands.map(|it| format!("tidings {it}")).each_ref().map(String::as_str),
         );
     }
+    Ok(())
+}
+
+async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
+    let (output, cells, mut lines) = (&context.output, flags.open_all(context)?, Vec::new());
+    for (number, cell) in (context.cell.unwrap_or(1)..).zip(&cells) {
+        lines.extend(in_cell(cell, reports(cell).await?));
+        let addresses = cell.instances_addresses().join(",");
+        output.hint(&format!("services of cell {number} connect with TIDINGS_CONNECT={addresses}"));
+    }
+    show_by_cell(output, &lines)?;
+    let first = cells.first().expect("a cell was started");
+    // Client commands have no --dir.
+    let status = match flags.dir == Path::new(DEFAULT_DIR) {
+        true => first.command("tidings status"),
+        false => format!("tidings status --server {}", first.servers()),
+    };
+    let [ps, down] = ["tidings ps", "tidings down"].map(|it| command_for(&flags.dir, it));
+    output.next_here(&[&status, &first.command("tidings kill n1"), &ps, &down]);
     Ok(())
 }
 

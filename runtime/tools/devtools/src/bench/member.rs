@@ -1,4 +1,4 @@
-//! `tidings bench member`: a further node with the services of a benchmark, which `e2e` starts.
+//! `tidings bench member`: a further node with the services of a benchmark, for `e2e` and `benches/cells.py`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tidings::Node;
 use tidings::signals::ShutdownSignal;
+use tidings_bridges::Bridges;
 use tidings_command::error::CliError;
 use tidings_command::process;
 
@@ -30,7 +31,8 @@ pub(crate) fn run(args: Args) -> Result<(), CliError> {
     loaded.config.clear_bridge_tables();
     process::run(async {
         let mut signal = ShutdownSignal::listen(EXIT_TIMEOUT)?;
-        let (node, tally) = (Node::with(loaded.config), SharedTally::default());
+        let node = Node::with(loaded.config).bridges().map_err(process::not_started)?;
+        let tally = SharedTally::default();
         let path = tally_path(&node.data_dir());
         // The process does not stop gracefully, because the last nodes have no majority for that.
         let _running = process::start(add_services(node, &args.handlers, &tally)).await?;

@@ -16,6 +16,8 @@ mod transfers;
 
 mod auditor;
 
+mod cells;
+
 mod restore;
 
 pub mod run;

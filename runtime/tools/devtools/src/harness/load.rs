@@ -1,5 +1,6 @@
 //! Sends requests at a fixed rate over many connections, each with at most one request in flight.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -34,6 +35,8 @@ pub struct LoadClient {
     pub client: Connection,
     /// Index of the node that gets the next request.
     node: usize,
+    /// The indexes of the nodes that it uses, unless it uses all.
+    pub(super) nodes: Option<Range<usize>>,
     shared: Arc<Shared>,
 }
 
@@ -61,7 +64,7 @@ impl Load {
         let (shared, mut clients) = (Arc::new(shared), JoinSet::new());
         for number in 0..n_clients {
             let (client, node) = (Connection::local(0), number as usize);
-            let client = LoadClient { client, node, shared: Arc::clone(&shared) };
+            let client = LoadClient { client, node, nodes: None, shared: Arc::clone(&shared) };
             clients.spawn(run(number, client));
         }
         Self { shared, clients }
@@ -105,8 +108,9 @@ impl LoadClient {
         while !self.shared.is_over.load(Ordering::Relaxed) {
             let (port, n_nodes) = {
                 let addresses = self.shared.addresses.borrow();
-                let n_nodes = addresses.len().max(1);
-                (addresses.get(self.node % n_nodes).and_then(|address| address.port), n_nodes)
+                let nodes = self.nodes.clone().unwrap_or(0..addresses.len().max(1));
+                let address = addresses.get(nodes.start + self.node % nodes.len());
+                (address.and_then(|address| address.port), nodes.len())
             };
             if let Some(port) = port {
                 self.client.switch_to(port);

@@ -1,6 +1,7 @@
 //! Injects the scheduled faults into the nodes and instances, and restarts them after each.
 
 mod canaries;
+mod cells;
 mod changes;
 mod dependencies;
 mod instances;
@@ -33,6 +34,7 @@ use crate::harness::publish::Acks;
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::{Fault, ScheduledFault, Victim};
 
+pub use cells::Flood;
 pub use dependencies::Dependency;
 pub use instances::ServiceSetup;
 
@@ -57,6 +59,10 @@ pub struct System {
     pub n_nodes: u16,
     /// How many nodes start together. The other nodes join later.
     pub n_first: u16,
+    /// The number of cells, or 0. They have the same size, and the nodes of each are adjacent.
+    pub n_cells: u16,
+    /// One for each [`Fault::Flood`].
+    pub floods: Vec<Flood>,
     pub services: Vec<ServiceSetup>,
     pub dependencies: Vec<Dependency>,
     /// Runs once the dependencies are ready.
@@ -111,6 +117,11 @@ pub(super) struct Nemesis {
     n_nodes: u32,
     /// How many nodes were ever started.
     n_started: u32,
+    /// A plain cluster counts as one cell.
+    n_cells: u32,
+    /// The index of the cell that the current fault is for.
+    cell: u32,
+    floods: Vec<Flood>,
     services: Vec<ServiceSetup>,
     dependencies: Vec<Dependency>,
     setup: Option<Hook>,
@@ -132,7 +143,17 @@ struct Node {
 impl Nemesis {
     /// Listens to the handlers of all processes and starts the proxies, but no process yet.
     pub(super) fn new(
-        System { processes, n_nodes, n_first, services, dependencies, setup, proxies }: System,
+        System {
+            processes,
+            n_nodes,
+            n_first,
+            n_cells,
+            floods,
+            services,
+            dependencies,
+            setup,
+            proxies,
+        }: System,
         journal: Journal,
         recorder: Recorder,
         loses_data: bool,
@@ -154,6 +175,9 @@ impl Nemesis {
             nodes,
             n_nodes,
             n_started,
+            n_cells: n_cells.max(1).into(),
+            cell: 0,
+            floods,
             services,
             dependencies,
             setup,
@@ -236,6 +260,11 @@ impl Nemesis {
     ) -> Result<(), NodeFailure> {
         for &ScheduledFault { at, fault, victim } in planned {
             self.idle_until(began + at).await?;
+            self.cell = match fault {
+                Fault::Flood { .. } => 0,
+                // The seed has chosen the time.
+                _ => at.subsec_micros() % self.n_cells,
+            };
             let text = match self.find(victim).await {
                 Some(node) => self.inject(fault, node, acks).await?,
                 None => "no instance runs, so a fault is skipped".to_owned(),
@@ -284,11 +313,8 @@ impl Nemesis {
             Fault::Kill { down } => {
                 ("SIGKILL", self.kill_and_restart(&[node], down, "kill", acks).await?)
             }
-            Fault::KillAll => {
-                let (all, down) = (self.running(), Duration::ZERO);
-                let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
-                return Ok(format!("{:<36}  {returned}", "SIGKILL to all processes"));
-            }
+            Fault::Flood { kills_cell } => return self.flood(node, kills_cell).await,
+            Fault::KillAll => return self.kill_all(acks).await,
             Fault::KillAllInstances { down } => {
                 let all = self.instances();
                 let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
@@ -318,10 +344,20 @@ impl Nemesis {
         Ok(format!("{name}  {what:<32}  {returned}"))
     }
 
+    /// Kills all processes, or all nodes of one cell.
+    async fn kill_all(&mut self, acks: &watch::Receiver<Acks>) -> Result<String, NodeFailure> {
+        if 1 < self.n_cells {
+            return self.kill_cell(acks).await;
+        }
+        let (all, down) = (self.running(), Duration::ZERO);
+        let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
+        Ok(format!("{:<36}  {returned}", "SIGKILL to all processes"))
+    }
+
     /// The process that a fault is for. If there is no leader now, any node takes its place. `None`
     /// if the fault is for an instance, and no instance runs.
     async fn find(&mut self, victim: Victim) -> Option<u32> {
-        let (members, instances) = (self.members(), self.instances());
+        let (members, instances) = (self.members_of(self.cell), self.instances());
         match victim {
             Victim::Turn(number) => return nth(&self.running(), number),
             Victim::Instance(number) => return nth(&instances, number),
@@ -348,7 +384,7 @@ impl Nemesis {
     }
 
     async fn leader(&self) -> Option<u32> {
-        for node in self.members() {
+        for node in self.members_of(self.cell) {
             let Some(port) = self.journal.address(node).port else { continue };
             let status = Connection::local(port).call(ShowStatus::request()).await;
             if status.is_ok_and(|status| status.role == "leader") {
@@ -421,7 +457,7 @@ impl Nemesis {
         self.nodes.get_mut(node as usize - 1).expect("each process was planned")
     }
 
-    fn name(&mut self, node: u32) -> String {
+    pub(super) fn name(&mut self, node: u32) -> String {
         self.node(node).setup.name.clone()
     }
 

@@ -67,6 +67,9 @@ pub enum Fault {
     Break { choice: u64, lasts: Duration },
     /// The database is down for all processes: handlers and constructors fail.
     Outage { lasts: Duration },
+    /// The leader of cell 1 is suspended while it sends, and other ids pass through cell 2 meanwhile. If its whole
+    /// cell is killed too, no node can repeat these sends before the ids have passed.
+    Flood { kills_cell: bool },
 }
 
 /// How the links of a process are disturbed.
@@ -225,6 +228,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
         Fault::StartCanaries | Fault::WithdrawCanaries => "--canary",
         Fault::Break { .. } => "--break-every",
         Fault::Outage { .. } => "--outage-every",
+        Fault::Flood { .. } => "--ids",
     };
     let asked = [
         (faults.kill_interval, "--kill-every"),

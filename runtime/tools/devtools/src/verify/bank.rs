@@ -10,7 +10,7 @@ use tidings_checker::program::{FinalCheck, ProgramSummary};
 use tidings_command::error::CliError;
 use tidings_command::output::{count, count_noun};
 
-use crate::harness::bank::audit::{Audit, audit};
+use crate::harness::bank::audit::{Audit, audit, audit_cells};
 use crate::harness::bank::books::Books;
 use crate::verify::report::{VerifyResult, faults, last_lines, left_out, passed_check};
 use crate::verify::setup::file_failed;
@@ -24,7 +24,7 @@ pub(super) struct BankReport {
     unknown: u64,
     /// Number of faults by kind: kills, pauses and so on.
     faults: BTreeMap<String, u64>,
-    /// The cluster under test, and then the restored cluster.
+    /// The cluster under test, and then the restored cluster. All cells have one audit.
     audits: Vec<Audit>,
     /// Events that a deployed version or a canary has handled.
     handled_by_new_version: u64,
@@ -63,7 +63,10 @@ impl BankReport {
         books: &[Books],
         mut doubts: Vec<String>,
     ) -> Self {
-        let audits: Vec<_> = books.iter().map(audit).collect();
+        let audits: Vec<_> = match books.iter().any(Books::is_of_cell) {
+            true => vec![audit_cells(books)],
+            false => books.iter().map(audit).collect(),
+        };
         let mut violations: Vec<_> = audits.iter().flat_map(Audit::violations).collect();
         let (mut run, mut unknown) = (&RunInfo::default(), 0);
         let mut program = &ProgramSummary::default();
@@ -128,6 +131,10 @@ impl BankReport {
             text += &row("  declined", audit.declined, "too little money, or no hold to capture");
             text += &row("  holds captured", audit.holds_captured, "their timers were cancelled");
             text += &row("  holds expired", audit.holds_expired, "");
+            if let Some((crossed, repeats)) = audit.crossed.zip(audit.repeats_dropped) {
+                text += &row("  crossed cells", crossed, "transfers to an account of another cell");
+                text += &row("  repeats", repeats, "or more were dropped by the receiving cells");
+            }
         }
         text += &passed_check(self.final_check.as_ref());
         let reasons = [&*self.left_out, &self.violations, &self.inconclusive];
@@ -159,6 +166,7 @@ fn too_little(run: &RunInfo, lines: &[Line], audit: Option<&Audit>) -> Option<St
         ("faults came before the last acknowledgement", n_faults as u64, run.faults_min),
         ("holds were captured", audit.holds_captured, 1),
         ("holds have expired", audit.holds_expired, 1),
+        ("transfers have crossed cells", audit.crossed.unwrap_or(1), 1),
     ];
     let (what, n_seen, n_min) = needed.into_iter().find(|(_, n_seen, n_min)| n_seen < n_min)?;
     Some(format!("{n_seen} {what}, and the minimum is {n_min}"))

@@ -50,7 +50,9 @@ pub fn run(args: Args) -> Result<(), CliError> {
     process::run(async move {
         let mut config = loaded.config;
         config.clear_bridge_tables();
-        if !matches!(args.services, Services::Events { broker: true, .. }) {
+        if config.broker.cell.is_empty()
+            && !matches!(args.services, Services::Events { broker: true, .. })
+        {
             config.broker = BrokerConfig::default();
         }
         let database = Database::beside(&config.log.handlers);

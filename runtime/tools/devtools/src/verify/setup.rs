@@ -8,6 +8,7 @@ use tidings_command::error::CliError;
 use tidings_launcher::process::NodeCommand;
 use tidings_launcher::ready_check::ReadyCheck;
 use tidings_launcher::temporary::{self, TemporaryNode};
+use tidings_types::cell::Cell;
 
 use crate::harness::bank::run::Restore;
 use crate::harness::broker::DEAD_LETTERS;
@@ -51,6 +52,7 @@ pub(super) fn nodes(
     found: &[TemporaryNode],
     is_alone: bool,
     broker: Option<&Broker>,
+    cell: Option<&Cell>,
     program: &[String],
     dir: &Dir,
     log: &Path,
@@ -59,8 +61,9 @@ pub(super) fn nodes(
     let (program, arguments) = program.split_first().expect("a command line has a program");
     let mut nodes = Vec::new();
     for mut node in found.iter().cloned() {
-        let id = node.id;
-        node.data = if is_alone { dir.data() } else { dir.data().join(id.to_string()) };
+        let prefix = cell.map(|cell| format!("cell-{}.", cell.number)).unwrap_or_default();
+        let id = format!("{prefix}{}", node.id);
+        node.data = if is_alone { dir.data() } else { dir.data().join(&id) };
         let journal = dir.scratch().join(format!("{id}.sock"));
         let log = log.with_extension(if is_alone { "log".into() } else { format!("{id}.log") });
         if !is_alone {
@@ -72,7 +75,12 @@ pub(super) fn nodes(
         if let Some(Broker { url, topics }) = broker {
             command = command.setting("broker.url", url).setting("broker.topics", topics);
         }
-        let (name, port, data) = (id.to_string(), node.port, node.data);
+        if let Some(cell) = cell {
+            command = command
+                .setting("broker.cell", cell)
+                .setting("broker.partitions", cell.n_partitions);
+        }
+        let (name, port, data) = (id, node.port, node.data);
         let checks = vec![ReadyCheck::Readyz { port }];
         nodes.push(NodeSetup { name, command, new_version: None, port, checks, journal, data });
     }

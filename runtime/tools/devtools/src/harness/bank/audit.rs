@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use crate::harness::bank::account::{Account, Action, Effect, Expiry, OPENING_CENTS, Posting};
-use crate::harness::bank::books::{Books, Logged};
+use crate::harness::bank::books::{Books, Logged, NOBODY};
 
 /// How far the agreed time of the nodes may be from the clock of their machine.
 const CLOCK_ERROR_MS: u64 = 100;
@@ -47,7 +47,7 @@ pub struct Audit {
     /// The number of nodes whose accounts were read.
     pub nodes: u64,
     pub accounts: u64,
-    /// The sum of all accounts on one node.
+    /// The sum of all accounts on one node, or on one node of each cell.
     pub total_cents: i64,
     pub acknowledged: u64,
     /// Events in the log, with the emitted events.
@@ -57,6 +57,12 @@ pub struct Audit {
     pub declined: u64,
     pub holds_captured: u64,
     pub holds_expired: u64,
+    /// Transfers whose payer and payee are in different cells; absent without cells.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crossed: Option<u64>,
+    /// The bridges into the cells have dropped at least this many repeats; absent without cells.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeats_dropped: Option<u64>,
     /// The first violation of each rule, and how often the rule is violated.
     #[serde(skip)]
     found: BTreeMap<Rule, (String, u64)>,
@@ -64,20 +70,54 @@ pub struct Audit {
 
 /// Checks the books against all rules.
 pub fn audit(books: &Books) -> Audit {
-    let mut audit = Audit {
-        cluster: books.name.clone(),
-        nodes: books.accounts.len() as u64,
-        acknowledged: books.acknowledged.len() as u64,
-        events: books.log.len() as u64,
-        ..Audit::default()
-    };
-    audit.check_publishes(books);
-    let replayed = audit.replay(&books.log);
-    for (node, accounts) in &books.accounts {
-        audit.check_accounts(node, accounts, &replayed);
+    audit_together(&books.name, std::slice::from_ref(books))
+}
+
+/// Checks the books of all cells as one bank.
+pub fn audit_cells(cells: &[Books]) -> Audit {
+    let mut audit = audit_together(&format!("the {} cells", cells.len()), cells);
+    audit.check_total("the bank", audit.total_cents, audit.accounts);
+    let arrived: BTreeSet<_> =
+        cells.iter().flat_map(Books::own_log).map(|(_, it)| it.posting).collect();
+    let mut n_crossed = 0;
+    for books in cells {
+        let postings = books.log.iter().map(|logged| logged.posting);
+        for posting in postings.filter(|it| !books.owns(it.account) && it.account != NOBODY) {
+            if arrived.contains(&posting) {
+                n_crossed += u64::from(posting.action.is_emitted());
+            } else if !posting.action.is_emitted() {
+                let case = format!("{posting:?} of {} has not reached its owner", books.name);
+                audit.violate(Rule::StoredOnce, case);
+            }
+        }
     }
-    if 0 < books.n_dead_letters {
-        audit.violate(Rule::NoDeadLetter, format!("{} are dead letters", books.n_dead_letters));
+    let repeats_dropped = Some(cells.iter().map(|books| books.n_repeats).sum());
+    Audit { crossed: Some(n_crossed), repeats_dropped, ..audit }
+}
+
+fn audit_together(name: &str, all: &[Books]) -> Audit {
+    let mut audit = Audit { cluster: name.to_owned(), ..Audit::default() };
+    let mut surplus = BTreeMap::new();
+    for books in all {
+        audit.nodes += books.accounts.len() as u64;
+        audit.acknowledged += books.acknowledged.len() as u64;
+        audit.events += books.own_log().count() as u64;
+        audit.check_publishes(books);
+        let replayed = audit.replay(books, &mut surplus);
+        for (node, accounts) in &books.accounts {
+            audit.check_accounts(books, node, accounts, &replayed);
+        }
+        for account in books.accounts.values().take(1).flatten() {
+            audit.accounts += 1;
+            audit.total_cents += account.total_cents();
+        }
+        if 0 < books.n_dead_letters {
+            audit.violate(Rule::NoDeadLetter, format!("{} are dead letters", books.n_dead_letters));
+        }
+    }
+    for (posting, n_extra) in surplus.into_iter().filter(|(_, n_extra)| *n_extra != 0) {
+        let verb = if n_extra < 0 { "lacks" } else { "has a surplus" };
+        audit.violate(Rule::EmittedOnce, format!("the log {verb} {posting:?}"));
     }
     audit
 }
@@ -94,25 +134,29 @@ impl Audit {
         self.found.entry(rule).or_insert((case, 0)).1 += 1;
     }
 
-    fn check_publishes(&mut self, Books { acknowledged, log, .. }: &Books) {
-        for (offset, posting) in acknowledged {
-            if log.get(*offset).is_none_or(|logged| logged.posting != *posting) {
+    fn check_publishes(&mut self, books: &Books) {
+        for (offset, posting) in &books.acknowledged {
+            if books.log.get(*offset).is_none_or(|logged| logged.posting != *posting) {
                 self.violate(Rule::StoredOnce, format!("offset {offset} lacks {posting:?}"));
             }
         }
         let mut published = BTreeSet::new();
-        for (offset, Logged { posting, .. }) in log.iter().enumerate() {
+        for (offset, Logged { posting, .. }) in books.own_log() {
             if !posting.action.is_emitted() && !published.insert(posting) {
                 self.violate(Rule::StoredOnce, format!("offset {offset} repeats {posting:?}"));
             }
         }
     }
 
-    /// Returns the accounts that the log leads to, and checks that the log has exactly the events that they emit.
-    fn replay(&mut self, log: &[Logged]) -> BTreeMap<u32, Account> {
+    /// Returns the accounts that the log leads to, and counts each emitted event in `surplus`: up where it is
+    /// stored for its account, and down where it is emitted.
+    fn replay(
+        &mut self,
+        books: &Books,
+        surplus: &mut BTreeMap<Posting, i64>,
+    ) -> BTreeMap<u32, Account> {
         let mut replays = BTreeMap::<u32, Replay>::new();
-        let mut surplus = BTreeMap::<Posting, i64>::new();
-        for &Logged { posting, seen_ms } in log {
+        for (_, Logged { posting, seen_ms }) in books.own_log() {
             let replay = replays.entry(posting.account).or_default();
             if let Action::Refund { expiry, .. } = posting.action {
                 replay.timers.insert(expiry.n_before, (posting.transfer, expiry));
@@ -123,7 +167,7 @@ impl Audit {
             }
         }
         let mut emit = |posting: Posting| *surplus.entry(posting).or_default() -= 1;
-        for (offset, &Logged { posting, seen_ms }) in (0..).zip(log) {
+        for (offset, Logged { posting, seen_ms }) in books.own_log() {
             let replay = replays.entry(posting.account).or_default();
             // Each timer precedes its own refund, so no timer is left after the last posting.
             while let Some(timer) = replay.timers.remove(&replay.account.n_events) {
@@ -145,10 +189,6 @@ impl Audit {
                     emit(credit);
                 }
             }
-        }
-        for (posting, n_extra) in surplus.into_iter().filter(|(_, n_extra)| *n_extra != 0) {
-            let verb = if n_extra < 0 { "lacks" } else { "has a surplus" };
-            self.violate(Rule::EmittedOnce, format!("the log {verb} {posting:?}"));
         }
         replays.into_iter().map(|(number, replay)| (number, replay.account)).collect()
     }
@@ -177,15 +217,25 @@ impl Audit {
         replay.account.expire(number, transfer, expiry)
     }
 
-    fn check_accounts(&mut self, node: &str, all: &[Account], replayed: &BTreeMap<u32, Account>) {
-        self.accounts = all.len() as u64;
-        self.total_cents = all.iter().map(Account::total_cents).sum();
-        let (total, opening) = (self.total_cents, OPENING_CENTS * all.len() as i64);
+    fn check_total(&mut self, holder: &str, total: i64, n_accounts: u64) {
+        let opening = OPENING_CENTS * n_accounts as i64;
         if total != opening {
-            self.violate(Rule::Total, format!("{node} has {total} cents instead of {opening}"));
+            self.violate(Rule::Total, format!("{holder} has {total} cents instead of {opening}"));
+        }
+    }
+
+    fn check_accounts(
+        &mut self,
+        books: &Books,
+        node: &str,
+        all: &[Account],
+        replayed: &BTreeMap<u32, Account>,
+    ) {
+        if !books.is_of_cell() {
+            self.check_total(node, all.iter().map(Account::total_cents).sum(), all.len() as u64);
         }
         let unused = Account::default();
-        for (number, account) in (0..).zip(all) {
+        for (number, account) in (0..).filter(|number| books.owns(*number)).zip(all) {
             let found = || format!("account {number} on {node} is {account:?}");
             let expected = replayed.get(&number).unwrap_or(&unused);
             if account != expected {
@@ -321,6 +371,30 @@ mod tests {
             offsets.into_iter().rev().for_each(|offset| bank.handle(offset));
         };
         assert_eq!(broken(&[], swapped), [Rule::Fold]);
+    }
+
+    /// Each of two cells owns one account. The debit was published to the cell of the payee.
+    #[test]
+    fn events_that_are_lost_or_repeated_between_cells_are_found() {
+        let credit = Posting { account: 1, action: Action::Credit { cents: 100 }, ..DEBIT };
+        let cell = |own: u32, log: &[Posting]| {
+            let log = log.iter().map(|&posting| Logged { posting, seen_ms: 0 }).collect();
+            let mut books = Books { log, foreign: [1 - own, NOBODY].into(), ..Books::default() };
+            let mut account = Account::default();
+            books.own_log().for_each(|(offset, it)| _ = account.apply(offset, it.posting));
+            books.accounts.insert("n1".to_owned(), vec![account]);
+            books
+        };
+        let found = |payer: &[Posting], payee: &[Posting]| {
+            let audit = audit_cells(&[cell(0, payer), cell(1, payee)]);
+            (audit.crossed.unwrap(), audit.found.into_keys().collect::<Vec<_>>())
+        };
+        let (both, wrong_money) = ([DEBIT, credit], vec![Rule::Total, Rule::EmittedOnce]);
+        assert_eq!(found(&both, &both), (1, vec![]));
+        assert_eq!(found(&both, &[DEBIT, credit, credit]).1, wrong_money);
+        assert_eq!(found(&both, &[DEBIT]), (0, wrong_money));
+        assert_eq!(found(&[], &[DEBIT]).1, [Rule::StoredOnce]);
+        assert_eq!(found(&both.repeat(2), &[DEBIT, credit, credit]).1, [Rule::StoredOnce]);
     }
 
     #[test]

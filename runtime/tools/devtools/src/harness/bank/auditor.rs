@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tidings::api::PageQuery;
-use tidings::api::routes::{ReadEvents, ShowGroup, ShowTopic};
-use tidings_client::Connection;
+use tidings::api::routes::{ListBridges, ReadEvents, ShowGroup, ShowTopic};
+use tidings_client::{Connection, JSON};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,12 +17,14 @@ use crate::harness::bank::transfers::HOLD_MS_MAX;
 use crate::harness::inspect::PAGE_EVENTS;
 use crate::harness::load::Address;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that needs longer for a page may be suspended or cut off.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time without progress, an unsettled event is stuck and a pending timer is lost.
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAGE_ACCOUNTS: u32 = 250;
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+const PAGE_ACCOUNTS: usize = 250;
+/// The bridges of a cell are asked at one poll in this many.
+const COUNT_EVERY: u64 = 5;
 
 /// Reads one cluster.
 pub(super) struct Auditor {
@@ -38,16 +40,36 @@ impl Auditor {
     }
 
     /// Reads new events from any node that answers, before retention deletes them. It ends when it is dropped.
-    pub(super) async fn follow(&mut self, addresses: watch::Receiver<Vec<Address>>) -> Infallible {
-        let mut turn = 0;
+    /// There is one auditor for each cell.
+    pub(super) async fn follow(
+        all: &mut [Self],
+        addresses: watch::Receiver<Vec<Address>>,
+    ) -> Infallible {
+        let (mut turns, mut n_polls) = (vec![0_usize; all.len()], 0_u64);
         loop {
-            let ports: Vec<_> = addresses.borrow().iter().filter_map(|it| it.port).collect();
-            if let Some(&port) = ports.get(turn % ports.len().max(1)) {
-                let read = timeout(PAGE_TIMEOUT, self.read_log(port)).await;
-                turn += usize::from(!matches!(read, Ok(Ok(()))));
+            let nodes = addresses.borrow().clone();
+            let cells = nodes.chunks(nodes.len() / all.len());
+            for ((auditor, turn), nodes) in all.iter_mut().zip(&mut turns).zip(cells) {
+                let ports: Vec<_> = nodes.iter().filter_map(|it| it.port).collect();
+                let Some(&port) = ports.get(*turn % ports.len().max(1)) else { continue };
+                if !matches!(timeout(PAGE_TIMEOUT, auditor.read_log(port)).await, Ok(Ok(()))) {
+                    *turn += 1;
+                } else if auditor.books.is_of_cell() && n_polls.is_multiple_of(COUNT_EVERY) {
+                    auditor.count_repeats(port).await;
+                }
             }
+            n_polls += 1;
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Notes how many repeats the bridge into this cell has dropped, if the node answers.
+    pub(super) async fn count_repeats(&mut self, port: u16) {
+        let asked = timeout(PAGE_TIMEOUT, self.at(port).call(ListBridges::request())).await;
+        let Ok(Ok(bridges)) = asked else { return };
+        let inbound = bridges.iter().filter(|bridge| bridge.name.starts_with("cell."));
+        let n_repeats: u64 = inbound.filter_map(|bridge| bridge.repeated).sum();
+        self.books.n_repeats = self.books.n_repeats.max(n_repeats);
     }
 
     /// Waits until nothing happens any more, and completes the books with the accounts of these nodes. Each node
@@ -118,9 +140,11 @@ impl Auditor {
 
     async fn read_accounts(&mut self, port: u16) -> Result<Vec<Account>, NoAnswer> {
         let mut accounts = Vec::new();
-        for first in (0..self.n_accounts).step_by(PAGE_ACCOUNTS as usize) {
-            let path = format!("/accounts/{first}/{}", self.n_accounts.min(first + PAGE_ACCOUNTS));
-            accounts.extend(self.at(port).get(&path).await?.json::<Vec<Account>>()?);
+        let own: Vec<u32> = (0..self.n_accounts).filter(|it| self.books.owns(*it)).collect();
+        for page in own.chunks(PAGE_ACCOUNTS) {
+            let numbers = serde_json::to_string(page)?;
+            let response = self.at(port).post("/accounts", JSON, numbers).await?;
+            accounts.extend(response.json::<Vec<Account>>()?);
         }
         Ok(accounts)
     }

@@ -39,7 +39,7 @@ impl Restore {
         journal: &Journal,
         transfers: &Transfers,
     ) -> Result<Promised, NoAnswer> {
-        let (promised, mut n_tries) = (transfers.acknowledged(), 1);
+        let (promised, mut n_tries) = (transfers.acknowledged(0), 1);
         loop {
             let words = [servers(journal), "backup".into(), self.backups.clone().into()];
             match tidings(words).await {

@@ -7,11 +7,13 @@ use std::time::Duration;
 use tidings_checker::history::HistoryEvent;
 use tidings_checker::program::ProgramSummary;
 use tidings_config::quantity::show_duration;
+use tidings_types::cell::Cell;
 use tokio::time::sleep;
 
 use crate::harness::NoAnswer;
 use crate::harness::bank::auditor::Auditor;
 use crate::harness::bank::books::Books;
+use crate::harness::bank::cells;
 use crate::harness::bank::restore::{servers, tidings};
 use crate::harness::bank::service::TOPIC;
 use crate::harness::bank::transfers::Transfers;
@@ -33,10 +35,14 @@ pub struct BankPlan {
     pub retention: Option<Duration>,
     /// Set if a backup is taken after two thirds of the load, and checked.
     pub restore: Option<Restore>,
+    /// Empty for a plain cluster.
+    pub cells: Vec<Cell>,
+    /// The number of other ids in each of the two floods.
+    pub n_ids: Option<u32>,
 }
 
 /// Executes a run, and writes its faults and publishes to its history. Returns the books of the cluster, and then
-/// of the restored cluster. If `end` resolves first, the run is inconclusive.
+/// of the restored cluster; or the books of each cell. If `end` resolves first, the run is inconclusive.
 ///
 /// # Errors
 /// If the history cannot be written.
@@ -65,7 +71,10 @@ async fn all(
     books: &mut Vec<Books>,
 ) -> Result<(), NoAnswer> {
     recorder.record_first(HistoryEvent::Run(expected(&plan)));
-    let (workload, system) = (Arc::new(plan.workload), plan.system);
+    let (workload, mut system) = (Arc::new(plan.workload), plan.system);
+    if let Some((receiver, n_ids)) = bank.cells.get(1).zip(bank.n_ids) {
+        system.floods = [1, 2].map(|it| cells::flood(it, receiver, bank.n_accounts, n_ids)).into();
+    }
     let (n_nodes, n_processes) = (system.n_nodes.into(), system.processes.len());
     let journal = Journal::new(n_nodes, n_processes, Arc::clone(&workload), recorder.clone());
     let mut nemesis = Nemesis::new(system, journal.clone(), recorder.clone(), false)?;
@@ -77,9 +86,8 @@ async fn all(
     }
 
     let transfers = Transfers::new(Arc::clone(&workload), bank.n_accounts, recorder.clone());
-    let name = "the cluster".to_owned();
-    let mut auditor = Auditor::new(Books { name, ..Books::default() }, bank.n_accounts);
-    let load = transfers.start(journal.addresses());
+    let mut auditors = auditors(bank);
+    let load = transfers.start(journal.addresses(), auditors.len());
     let faults = under_load(load, &workload, &plan.planned, &mut nemesis, screen);
     let backup = async {
         let restore = bank.restore.as_ref()?;
@@ -88,7 +96,7 @@ async fn all(
     };
     let (survived, backup) = tokio::select! {
         both = async { tokio::join!(faults, backup) } => both,
-        never = auditor.follow(journal.addresses()) => match never {},
+        never = Auditor::follow(&mut auditors, journal.addresses()) => match never {},
     };
     let fail = |message| recorder.record(HistoryEvent::Panicked { node: 0, message });
     if let Err(error) = survived {
@@ -97,13 +105,13 @@ async fn all(
     }
 
     (screen.say)("waiting until all transfers are settled and all holds have expired");
-    let with_port = |node| Some((format!("n{node}"), journal.address(node).port?));
-    let nodes: Option<Vec<_>> = nemesis.members().into_iter().map(with_port).collect();
-    auditor.close(&nodes.ok_or("a node is not ready")?).await?;
+    close(&mut auditors, &mut nemesis).await?;
     let check = final_check(plan.check, &nemesis, screen).await;
     recorder.record(HistoryEvent::Program(ProgramSummary { check, ..journal.summary() }));
     nemesis.terminate().await.unwrap_or_else(|error| fail(error.to_string()));
-    books.push(Books { acknowledged: transfers.acknowledged(), ..auditor.books });
+    for (cell, auditor) in auditors.into_iter().enumerate() {
+        books.push(Books { acknowledged: transfers.acknowledged(cell), ..auditor.books });
+    }
     if let Some(((restore, promised), original)) = backup.zip(books.first()) {
         (screen.say)("restoring the backup into a new cluster");
         let promised = promised.map_err(|error| format!("the backup has failed: {error}"))?;
@@ -111,4 +119,27 @@ async fn all(
         books.push(restored.map_err(|error| format!("the restore has failed: {error}"))?);
     }
     Ok(())
+}
+
+/// One auditor for the cluster, or one for each cell.
+fn auditors(bank: &BankPlan) -> Vec<Auditor> {
+    let mut all: Vec<_> = bank.cells.iter().map(|it| cells::books(it, bank.n_accounts)).collect();
+    if all.is_empty() {
+        all.push(Books { name: "the cluster".to_owned(), ..Books::default() });
+    }
+    all.into_iter().map(|books| Auditor::new(books, bank.n_accounts)).collect()
+}
+
+async fn close(auditors: &mut [Auditor], nemesis: &mut Nemesis) -> Result<(), NoAnswer> {
+    let mut of_cells = Vec::new();
+    for cell in 0..auditors.len() as u32 {
+        let members = nemesis.members_of(cell).into_iter();
+        let with_port = |node| Some((nemesis.name(node), nemesis.journal.address(node).port?));
+        of_cells
+            .push(members.map(with_port).collect::<Option<Vec<_>>>().ok_or("a node is not ready")?);
+    }
+    match (auditors, of_cells.as_slice()) {
+        ([auditor], [nodes]) => auditor.close(nodes).await,
+        (auditors, _) => cells::close(auditors, &of_cells).await,
+    }
 }

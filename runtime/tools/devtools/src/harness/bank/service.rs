@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use tidings::axum::extract::{Path, State};
+use tidings::axum::extract::State;
 use tidings::axum::http::StatusCode;
-use tidings::axum::routing::get;
+use tidings::axum::routing::post;
 use tidings::axum::{Json, Router};
 use tidings::prelude::{Cx, Event, Failure, FailureExt, Handled, Node, Plan, Publisher};
 use tidings::prelude::{Retry, Service, Stateful, Timer, Units};
@@ -25,22 +25,20 @@ pub fn add_service(node: Node) -> Node {
     node.service(|| Bank)
 }
 
-/// Adds `GET /accounts/FIRST/END`, which answers from the store of this node.
+/// Adds `POST /accounts`, which takes a list of numbers, and answers from the store of this node.
 pub fn add_route(node: Node) -> Node {
-    node.routes(|publisher| {
-        Router::new().route("/accounts/{first}/{end}", get(accounts)).with_state(publisher)
-    })
+    node.routes(|publisher| Router::new().route("/accounts", post(accounts)).with_state(publisher))
 }
 
 async fn accounts(
     State(publisher): State<Publisher>,
-    Path((first, end)): Path<(u32, u32)>,
+    Json(numbers): Json<Vec<u32>>,
 ) -> Result<Json<Vec<Account>>, (StatusCode, String)> {
     let read = |number| {
         let publisher = publisher.clone();
         async move { (number, publisher.state::<Bank>(number).await) }
     };
-    let mut found = (first..end).map(read).collect::<JoinSet<_>>().join_all().await;
+    let mut found = numbers.into_iter().map(read).collect::<JoinSet<_>>().join_all().await;
     found.sort_by_key(|(number, _)| *number);
     let found = found.into_iter().map(|(_, state)| state.map(Option::unwrap_or_default));
     let found = found.collect::<Result<_, _>>();

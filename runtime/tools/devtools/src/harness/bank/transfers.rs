@@ -34,7 +34,8 @@ pub(super) struct Transfers {
     workload: Arc<Workload>,
     n_accounts: u32,
     recorder: Recorder,
-    acknowledged: Arc<Mutex<Vec<(usize, Posting)>>>,
+    /// Each with the index of the cell that has acknowledged it, and its offset there.
+    acknowledged: Arc<Mutex<Vec<(usize, usize, Posting)>>>,
 }
 
 impl Transfers {
@@ -43,21 +44,34 @@ impl Transfers {
     }
 
     /// Starts the load; the receiver reports the acknowledgements.
+    ///
+    /// A publisher stays in one cell, whoever owns the account. So its repeats meet the window of that cell, and
+    /// need not reach the owner before a flood of other ids.
     pub(super) fn start(
         &self,
         addresses: watch::Receiver<Vec<Address>>,
+        n_cells: usize,
     ) -> (Load, watch::Receiver<Acks>) {
         let (acks, seen) = watch::channel(Acks::default());
-        let run = |_, client| self.clone().publish(client, acks.clone());
+        let size = addresses.borrow().len() / n_cells;
+        let run = |number: u32, mut client: LoadClient| {
+            let cell = number as usize / size % n_cells;
+            client.nodes = Some(cell * size..(cell + 1) * size);
+            self.clone().publish(cell, client, acks.clone())
+        };
         (Load::start(PUBLISHERS, self.workload.rate(), self.workload.wall, addresses, run), seen)
     }
 
-    /// The postings that are acknowledged so far, each with its offset.
-    pub(super) fn acknowledged(&self) -> Vec<(usize, Posting)> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// The postings that the cell with this index has acknowledged so far, each with its offset.
+    pub(super) fn acknowledged(&self, cell: usize) -> Vec<(usize, Posting)> {
+        let all = self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter()
+            .filter(|it| it.0 == cell)
+            .map(|&(_, offset, posting)| (offset, posting))
+            .collect()
     }
 
-    async fn publish(self, mut client: LoadClient, acks: watch::Sender<Acks>) {
+    async fn publish(self, cell: usize, mut client: LoadClient, acks: watch::Sender<Acks>) {
         while let Some(op) = client.next(1).await {
             let posting = self.posting(op);
             let (id, key) = (format!("bank-{op}"), posting.account.to_string());
@@ -77,7 +91,7 @@ impl Transfers {
                 }
             };
             self.recorder.record(HistoryEvent::Published { op, first });
-            let acknowledged = (first as usize, posting);
+            let acknowledged = (cell, first as usize, posting);
             self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner).push(acknowledged);
             acks.send_modify(|acks| acks.add(sent_us, 1));
         }

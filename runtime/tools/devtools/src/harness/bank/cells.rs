@@ -1,0 +1,99 @@
+//! The bank on several cells: who owns an account, the events of a flood, and when all cells have settled.
+
+use serde_json::json;
+use tidings::Event;
+use tidings::api::routes::ShowStatus;
+use tidings_client::Connection;
+use tidings_types::cell::Cell;
+use tokio::time::{Instant, sleep};
+
+use crate::harness::NoAnswer;
+use crate::harness::bank::account::{Action, Posting};
+use crate::harness::bank::auditor::{Auditor, PATIENCE, POLL_INTERVAL};
+use crate::harness::bank::books::{Books, NOBODY};
+use crate::harness::nemesis::Flood;
+
+const BATCH_EVENTS: usize = 250;
+const BURST_EVENTS: usize = 2_000;
+/// The service has no handler for this type.
+const OTHER_TYPE: &str = "bank.other.v1";
+
+/// The empty books of a cell.
+pub(super) fn books(cell: &Cell, n_accounts: u32) -> Books {
+    let foreign = (0..n_accounts).filter(|account| !owns(cell, *account)).chain([NOBODY]).collect();
+    Books { name: format!("cell {cell}"), foreign, ..Books::default() }
+}
+
+fn owns(cell: &Cell, account: u32) -> bool {
+    cell.owner_of(account.to_string().as_bytes()) == cell.number
+}
+
+/// The events of the flood with this number, from 1. The burst consists of captures without a hold, which move no
+/// money; the audit still finds each that is lost or repeated.
+pub(super) fn flood(number: u64, receiver: &Cell, n_accounts: u32, n_ids: u32) -> Flood {
+    let batches = |kind: &str, n_events: usize| {
+        let keys = (0..n_accounts).filter(|account| owns(receiver, *account)).cycle();
+        // The numbers lie far above those of the load.
+        let lines = keys.zip((number << 40)..).take(n_events).map(|(key, transfer)| {
+            let account = if kind == OTHER_TYPE { NOBODY } else { key };
+            let data = Posting { account, transfer, action: Action::Capture };
+            let (id, key) = (format!("{kind}-{transfer}"), key.to_string());
+            json!({ "id": id, "type": kind, "key": key, "data": data }).to_string() + "\n"
+        });
+        lines
+            .collect::<Vec<String>>()
+            .chunks(BATCH_EVENTS)
+            .map(|it| it.concat())
+            .collect::<Vec<String>>()
+    };
+    let (burst, others) =
+        (batches(Posting::TYPE, BURST_EVENTS), batches(OTHER_TYPE, n_ids as usize));
+    Flood { topic: Posting::TOPIC, burst, others }
+}
+
+/// Closes the books of all cells, again and again, until no event is on its way and no topic grows. `cells` has the
+/// name and the port of each node.
+pub(super) async fn close(
+    auditors: &mut [Auditor],
+    cells: &[Vec<(String, u16)>],
+) -> Result<(), NoAnswer> {
+    let ports: Vec<u16> = cells.iter().filter_map(|nodes| Some(nodes.first()?.1)).collect();
+    let n_events = |all: &[Auditor]| all.iter().map(|it| it.books.log.len()).sum::<usize>();
+    let (mut n_least, mut progress_at) = (u64::MAX, Instant::now());
+    while progress_at.elapsed() < PATIENCE {
+        match n_on_their_way(&ports).await {
+            Some(0) => {
+                let n_before = n_events(auditors);
+                // This takes longer than a lag is old, so the next lags are newer than the last send.
+                for (auditor, nodes) in auditors.iter_mut().zip(cells) {
+                    auditor.close(nodes).await?;
+                }
+                let mut is_settled = n_on_their_way(&ports).await == Some(0);
+                for (auditor, port) in auditors.iter_mut().zip(&ports) {
+                    is_settled &= auditor.read_log(*port).await.is_ok();
+                    auditor.count_repeats(*port).await;
+                }
+                if n_before < n_events(auditors) {
+                    (n_least, progress_at) = (u64::MAX, Instant::now());
+                } else if is_settled {
+                    return Ok(());
+                }
+            }
+            Some(n_left) if n_left < n_least => (n_least, progress_at) = (n_left, Instant::now()),
+            _ => {}
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Err(format!("the broker is away, or the events between the cells are stuck, for {PATIENCE:?}")
+        .into())
+}
+
+/// The events that these cells have not sent or not read. It is unknown while the broker is away.
+async fn n_on_their_way(ports: &[u16]) -> Option<u64> {
+    let mut n_events = 0;
+    for port in ports {
+        let cell = Connection::local(*port).call(ShowStatus::request()).await.ok()?.cell?;
+        n_events += cell.unsent + cell.lag?;
+    }
+    Some(n_events)
+}
