@@ -7,8 +7,12 @@
 mod route;
 mod server;
 
+mod bank;
 mod bridges;
+mod cells;
+mod launcher;
 mod nats;
+mod positions;
 mod rabbitmq;
 mod round_trip;
 mod topics;

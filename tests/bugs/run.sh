@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Plants each bug in a copy of the sources, and fails unless the simulator reports a violation.
+# Plants each bug in a copy of the sources, and fails unless the simulator, or the test that it names, reports a violation.
 #
 #   tests/bugs/run.sh [PATCH…]    the default is all patches in tests/bugs
 set -euo pipefail
@@ -13,14 +13,23 @@ rm -rf "$copy" && mkdir -p "$copy"
 git ls-files -z | tar -c --null -T - | tar -xm -C "$copy"
 
 simulate() { (cd "$copy" && cargo run --quiet --locked --package tidings-sim -- "$@"); }
+accept() { (cd "$copy" && cargo test --quiet --locked --features tidings-cli/nats --test accept -- --ignored "$1" 2>&1); }
 plant() { patch --quiet --no-backup-if-mismatch -p1 -d "$copy" "$@"; }
 
 status=0
 controls=()
 for bug in "$@"; do
     read -ra run <<<"$(sed -n 's/^Run: //p' "$bug")"
+    test=$(sed -n 's/^Test: //p' "$bug")
     plant <"$bug"
-    if violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "${run[@]}")"); then
+    if [ -n "$test" ]; then
+        # `.ci/full` also runs the test without a bug.
+        if violation=$(grep -m1 '"verdict":"fail"' <<<"$(accept "$test")"); then
+            echo "ok   $bug: ${violation:0:300}"
+        else
+            echo "FAIL $bug: $test reported no violation" && status=1
+        fi
+    elif violation=$(grep -m1 -A1 -E '^(seed [0-9]+ failed|VIOLATION)' <<<"$(simulate "${run[@]}")"); then
         echo "ok   $bug: $violation"
         if [[ $violation =~ ^seed\ ([0-9]+) ]]; then run+=(--seeds "${BASH_REMATCH[1]}..$((BASH_REMATCH[1] + 1))"); fi
         controls+=("${run[*]}")

@@ -65,18 +65,32 @@ impl Client for Kafka {
         Ok(())
     }
 
+    async fn delete(&self, place: &str) -> Result<()> {
+        let admin: AdminClient<DefaultClientContext> = self.config.create()?;
+        let options = AdminOptions::new().operation_timeout(Some(REQUEST_TIMEOUT));
+        for deleted in admin.delete_topics(&[place], &options).await? {
+            deleted.map_err(|(name, code)| format!("{name}: {code}"))?;
+        }
+        Ok(())
+    }
+
     async fn publish(
         &self,
         place: &str,
         messages: Vec<(String, Vec<u8>)>,
         headers: &[(&str, &str)],
     ) -> Result<()> {
+        let (topic, partition) = match place.split_once('.') {
+            Some((topic, partition)) => (topic, Some(partition.parse::<i32>()?)),
+            None => (place, None),
+        };
         let mut sent = Vec::with_capacity(messages.len());
         for (key, payload) in &messages {
             let headers = headers.iter().fold(OwnedHeaders::new(), |headers, &(key, value)| {
                 headers.insert(Header { key, value: Some(value) })
             });
-            let record = FutureRecord::to(place).key(key).payload(payload).headers(headers);
+            let mut record = FutureRecord::to(topic).key(key).payload(payload).headers(headers);
+            record.partition = partition;
             sent.push(self.producer.send_result(record).map_err(|(error, _)| error)?);
         }
         for confirmed in join_all(sent).await {

@@ -7,6 +7,8 @@
 //! broker-load check URL PLACE N     reads them all, and prints what is missing, repeated or out of order
 //! broker-load large URL PLACE N     publishes N messages that are too large for an event
 //! broker-load speed URL PLACE N     how fast the client alone reads them, and acknowledges each (Kafka: no commits)
+//! broker-load put URL PLACE P K M…  publishes the payloads M with the key K to partition P (not RabbitMQ)
+//! broker-load delete URL PLACE 0    deletes the place (not RabbitMQ)
 //! broker-load properties SCHEME     prints whether the broker replays and deduplicates, as 0 or 1
 //! ```
 //!
@@ -53,7 +55,11 @@ trait Client: Sized {
 
     async fn create(&self, place: &str) -> Result<()>;
 
-    /// Returns when all messages, with their keys, are confirmed.
+    async fn delete(&self, _place: &str) -> Result<()> {
+        Err("only streams and topics can be deleted".into())
+    }
+
+    /// Returns when all messages, with their keys, are confirmed. The place `NAME.3` is partition 3 of `NAME`.
     async fn publish(
         &self,
         place: &str,
@@ -75,17 +81,18 @@ async fn main() -> Result<()> {
         return Ok(());
     }
     let [command, url, place, n_messages, ref rest @ ..] = args[..] else {
-        return Err("usage: broker-load fill|write|large|check|speed URL PLACE N [S]".into());
+        return Err(
+            "usage: broker-load fill|write|large|check|speed|put|delete URL PLACE N [S]".into()
+        );
     };
     let n_messages = n_messages.parse()?;
-    let time = Duration::from_secs(rest.first().unwrap_or(&"0").parse()?);
     match url.split("://").next() {
         #[cfg(feature = "kafka")]
-        Some("kafka") => run::<kafka::Kafka>(command, url, place, n_messages, time).await,
+        Some("kafka") => run::<kafka::Kafka>(command, url, place, n_messages, rest).await,
         #[cfg(feature = "nats")]
-        Some("nats") => run::<nats::Nats>(command, url, place, n_messages, time).await,
+        Some("nats") => run::<nats::Nats>(command, url, place, n_messages, rest).await,
         #[cfg(feature = "rabbitmq")]
-        Some("amqp") => run::<rabbitmq::RabbitMq>(command, url, place, n_messages, time).await,
+        Some("amqp") => run::<rabbitmq::RabbitMq>(command, url, place, n_messages, rest).await,
         _ => Err(format!("{url}: this broker was not built").into()),
     }
 }
@@ -95,16 +102,23 @@ async fn run<C: Client>(
     url: &str,
     place: &str,
     n_messages: u64,
-    time: Duration,
+    rest: &[&str],
 ) -> Result<()> {
     let client = C::connect(url).await?;
+    let time = || rest.first().unwrap_or(&"0").parse::<u64>().map(Duration::from_secs);
     match command {
-        "fill" => fill(&client, place, n_messages, &[], time).await,
-        "write" => fill(&client, place, n_messages, &HEADERS, time).await,
+        "fill" => fill(&client, place, n_messages, &[], time()?).await,
+        "write" => fill(&client, place, n_messages, &HEADERS, time()?).await,
         "large" => {
             let large = |n| (format!("large{n}"), vec![b'x'; 1 << 20]);
             client.publish(place, (0..n_messages).map(large).collect(), &[]).await
         }
+        "put" => {
+            let (key, payloads) = rest.split_first().ok_or("the key is missing")?;
+            let messages = payloads.iter().map(|it| ((*key).to_owned(), it.as_bytes().to_vec()));
+            client.publish(&format!("{place}.{n_messages}"), messages.collect(), &[]).await
+        }
+        "delete" => client.delete(place).await,
         "check" => check(&client, place, n_messages).await,
         "speed" => {
             let mut began = None;

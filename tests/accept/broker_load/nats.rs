@@ -23,6 +23,11 @@ impl Client for Nats {
         Ok(())
     }
 
+    async fn delete(&self, place: &str) -> Result<()> {
+        self.0.delete_stream(place).await?;
+        Ok(())
+    }
+
     async fn publish(
         &self,
         place: &str,

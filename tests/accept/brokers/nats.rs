@@ -70,7 +70,18 @@ impl JetStream {
 
 /// Sends a message whose headers are lines, and returns the reply, which must not be an error.
 #[track_caller]
-fn request(broker: &Broker, subject: &str, headers: &[&str], payload: &str) -> Value {
+pub(super) fn request(broker: &Broker, subject: &str, headers: &[&str], payload: &str) -> Value {
+    let reply = try_request(broker, subject, headers, payload);
+    assert!(reply.get("error").is_none(), "{reply}");
+    reply
+}
+
+pub(super) fn try_request(
+    broker: &Broker,
+    subject: &str,
+    headers: &[&str],
+    payload: &str,
+) -> Value {
     let mut socket = TcpStream::connect(broker.url.trim_start_matches("nats://")).unwrap();
     socket.set_read_timeout(Some(secs(20))).unwrap();
     let head = [&["NATS/1.0"], headers, &["", ""]].concat().join("\r\n");
@@ -82,9 +93,7 @@ fn request(broker: &Broker, subject: &str, headers: &[&str], payload: &str) -> V
     let mut replies = BufReader::new(socket);
     let line = (&mut replies).lines().map(Result::unwrap).find(|line| line.starts_with("MSG"));
     let size = line.expect("the server replies").rsplit(' ').next().unwrap().parse().unwrap();
-    let reply: Value = serde_json::from_reader(replies.take(size)).unwrap();
-    assert!(reply.get("error").is_none(), "{reply}");
-    reply
+    serde_json::from_reader(replies.take(size)).unwrap()
 }
 
 /// The server drops a message whose id it knows. That must only happen to repeats of the same event.
@@ -193,7 +202,7 @@ fn a_reader_adapts_to_the_limits_of_its_source_or_reports_them() {
     let node = Node::serving(&nats.bridges("read", &["few", "all", "brief", "short"]));
     node.bridge_becomes("few", json!({ "state": "running", "copied": 300 }));
     node.bridge_becomes("all", json!({ "state": "running", "copied": 300, "warnings": [] }));
-    node.bridge_becomes("brief", json!({ "copied": 1, "warnings": "inactive_threshold" }));
+    node.bridge_becomes("brief", json!({ "copied": 1 }));
     node.bridge_becomes("short", json!({ "copied": 1 }));
 
     // During a pause, the server deletes the position in one stream, and messages of the other.
@@ -201,11 +210,13 @@ fn a_reader_adapts_to_the_limits_of_its_source_or_reports_them() {
     node.run("bridge pause short");
     becomes(PATIENCE, 0, || nats.state("brief", "consumer_count"));
     (0..10).for_each(|_| nats.publish("short.k", &[]));
+    nats.publish("brief.later", &[]);
     node.run("bridge resume brief");
     node.run("bridge resume short");
-    node.bridge_becomes("brief", json!({ "copied": 2, "repeated": 1 }));
-    node.bridge_becomes("short", json!({ "copied": 4, "warnings": "deleted 7 messages" }));
-    node.status_shows(&["inactive_threshold", "deleted 7 messages"]);
+    let keys = || node.events("brief").iter().map(|event| event["key"].clone()).collect();
+    becomes(PATIENCE, json!(["brief.k", "brief.later"]), keys);
+    node.bridge_becomes("short", json!({ "copied": 4, "warnings": "deleted up to 7 messages" }));
+    node.status_shows(&["deleted up to 7 messages"]);
 }
 
 /// Streams can repeat or lose their messages, and a stream or a server may never take an event.
@@ -294,25 +305,20 @@ fn a_work_queue_is_emptied_also_of_messages_that_cannot_become_events() {
 /// A suspended reader wakes up with old messages.
 #[test]
 #[ignore = "broker"]
-fn a_reader_that_wakes_up_does_not_reset_the_consumer_that_another_has_taken_over() {
-    let broker = Broker::own(Kind::Nats, "");
-    let route = Route::filled_with(broker, 0);
-    let consumer = format!("$JS.API.CONSUMER.INFO.{}.tidings-in", route.source);
-    let n_delivered_since_reset =
-        || number(&request(&route.broker, &consumer, &[], "")["delivered"]["consumer_seq"]);
-    let mut suspended = Node::serving(&route.bridge_in());
-    becomes(secs(180), Some(json!(0)), || lag(&suspended));
-    signal(suspended.process().pid(), Signal::STOP);
+fn a_leader_that_wakes_up_neither_repeats_messages_nor_stops_the_next_leader() {
+    let route = Route::filled_with(Broker::own(Kind::Nats, ""), 100);
+    let cluster = Cluster::new(&[]);
+    let settings = cluster.folder.write("bridges.toml", route.bridge_in());
+    cluster.up("-n 3").env("TIDINGS_CONFIG", settings).text();
+    becomes(PATIENCE, 100, || n_read(&cluster));
+    let leader = cluster.leader();
+    let others: Vec<_> = NODES.into_iter().filter(|node| *node != leader).collect();
+    let (others, suspended) = (cluster.at(&others), cluster.pid(&leader));
+    signal(suspended, Signal::STOP);
     route.broker.fill(&route.source, 100);
-    assert_ne!(n_delivered_since_reset(), 0);
+    becomes(secs(60), 200, || n_read(&others));
 
-    let other = Node::serving(&route.bridge_in());
-    wait_until(secs(180), || 100 <= n_read(&other));
-    let before = n_delivered_since_reset();
-    signal(suspended.process().pid(), Signal::CONT);
-    // A reader shows a lag of null once it knows that another reader is pinned.
-    becomes(secs(180), Some(Value::Null), || lag(&suspended));
-    route.broker.fill(&route.source, 100);
-    wait_until(secs(180), || 200 <= n_read(&other));
-    assert_eq!(n_delivered_since_reset(), before + 100);
+    signal(suspended, Signal::CONT);
+    route.broker.fill(&route.source, 7);
+    becomes(PATIENCE, 207, || n_read(&cluster.at(&[leader.as_str()])));
 }

@@ -38,6 +38,17 @@ impl Node {
         command
     }
 
+    pub(super) fn back_up(&self) {
+        self.command("backup").arg(self.folder.join("backups")).text();
+    }
+
+    /// Kills the node. Its next start has the data of its backup.
+    pub(super) fn restore_backup(&mut self) {
+        self.kill();
+        self.data = self.folder.join("restored");
+        tidings("restore").arg(self.folder.join("backups")).arg("--data").arg(&self.data).text();
+    }
+
     /// Publishes events of the type `a.v1` that have these further fields, and the data 1 by default.
     #[track_caller]
     pub(super) fn publish_fields<const N: usize>(&self, topic: &str, events: [Value; N]) {

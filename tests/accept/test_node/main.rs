@@ -13,6 +13,7 @@ mod customers;
 mod dispatch;
 mod greedy;
 mod ledger;
+mod marks;
 mod parcels;
 
 #[expect(clippy::print_stdout, reason = "it is written as users write their programs")]
@@ -94,6 +95,8 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "cases" => cases::add_to(node),
         "customers" => node.service(|| customers::Customers),
         "ledger" => ledger::add_to(node)?,
+        "marks" => marks::add_to(node)?,
+        "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
         "dispatch" => node.service(|| dispatch::Dispatch),
         "greedy" => node.service(|| greedy::Greedy),
         "billing" => node.service(|| parcels::Billing),

@@ -1,0 +1,56 @@
+//! The bank of `tidings verify` on two cells, while their broker is killed too.
+
+use std::time::Instant;
+
+use crate::brokers::server::{Broker, Kind};
+use crate::harness::*;
+use crate::verify::{n_faults, verify};
+
+/// With its usual window of two minutes, the server would drop most repeats before a cell sees them.
+const NATS_SETTINGS: &str = r#"jetstream { limits { duplicate_window: "100ms" } }"#;
+
+/// Six nodes with the default timeouts need all cores.
+mod alone {
+    use super::*;
+
+    /// The total must stay, and each transfer and timer must count once. Only the full size fills the window of ids.
+    #[test]
+    #[ignore = "broker"]
+    fn money_adds_up_when_leaders_cells_and_the_broker_are_killed() {
+        let kind = Kind::chosen_with_log();
+        let mut broker = Broker::own(kind, if kind == Kind::Nats { NATS_SETTINGS } else { "" });
+        let load = sized(
+            "--for 25s --rate 150 --kill-every 7s --kill-all-every 14s --ids 2000",
+            "--for 5m --rate 500 --kill-every 15s --kill-all-every 50s --ids 200000",
+        );
+        let flags = format!("--cells 2 --nodes 3 --accounts 1000 --broker {} {load}", broker.url);
+        let (interval, n_planned) = sized((secs(10), 2), (secs(40), 7));
+        let mut report = serde_json::Value::Null;
+        let [n_kills] = meanwhile(
+            [&mut broker],
+            |broker, is_running| {
+                for n_kills in 0..n_planned {
+                    let due = Instant::now() + interval;
+                    wait_until(2 * interval, || due < Instant::now() || !is_running());
+                    if !is_running() {
+                        return n_kills;
+                    }
+                    broker.crash();
+                    broker.start();
+                }
+                n_planned
+            },
+            || report = verify(&flags),
+        );
+        println!("the broker was killed {n_kills} times");
+        assert!(0 < n_kills);
+
+        let audit = &report["audits"][0];
+        assert_eq!([number(&audit["nodes"]), number(&audit["total_cents"])], [6, 1_000 * 10_000]);
+        assert!(0 < number(&audit["crossed"]) && 0 < number(&audit["holds_expired"]), "{audit}");
+        assert_eq!(n_faults(&report, &["other ids"]), 2);
+        let n_with_cell = n_faults(&report, &["whole cell"]);
+        assert!(6 <= n_with_cell && n_with_cell < n_faults(&report, &["kill"]), "{report}");
+        assert!(!is_full_size() || 0 < number(&audit["repeats_dropped"]), "no repeat was provoked");
+    }
+}

@@ -1,0 +1,79 @@
+//! Starts, reaches and stops several cells with `tidings up --cells`.
+
+use crate::brokers::server::{Broker, Kind, new_place};
+use crate::harness::*;
+
+/// Stops all cells at the end of a test. A [`Cluster`] kills only processes that need no `--cell`.
+struct Down<'a>(&'a Cluster);
+
+impl Drop for Down<'_> {
+    fn drop(&mut self) {
+        let _ = self.0.try_run("down");
+    }
+}
+
+/// The cell of each process that runs.
+fn running(cells: &Cluster, names: &str) -> Vec<u64> {
+    let rows = cells.list(&format!("ps {names}"));
+    rows.iter().filter(|row| row["pid"].is_number()).map(|row| number(&row["cell"])).collect()
+}
+
+/// `up`, `ps` and `down` cover all cells, other commands reach exactly one, and a later `up` needs no flags.
+#[test]
+#[ignore = "broker"]
+fn cells_start_and_stop_together_and_keep_their_number() {
+    let (broker, cells) = (Broker::any(Kind::chosen_with_log()), Cluster::new(&[RELAXED]));
+    let _down = Down(&cells);
+    let up = format!("up --port 0 -n 1 --broker {}", broker.url);
+    assert_contains(&cells.command(&format!("{up} --cells 3")).error(), "topics");
+    let up = format!("{up} --cells 2 --topics t={}", new_place());
+    assert_contains(&cells.command(&up).exits_with(0).stderr, "tidings status --cell 1");
+    assert_eq!(running(&cells, ""), [1, 2]);
+    assert_contains(&cells.command("up --cells 3").exits_with(2).stderr, "has 2 cells");
+    for words in ["status", "kill n1"] {
+        assert_contains(&cells.command(words).exits_with(2).stderr, "--cell 1");
+        assert_contains(&cells.command(&format!("{words} --cell 3")).error(), "no cell 3");
+    }
+
+    cells.run("kill n1 --cell 2");
+    assert_eq!(running(&cells, ""), [1]);
+    cells.wait_for_text("ps", "tidings revive n1 --cell 2");
+    assert_eq!(cells.list("down").len(), 2);
+    assert_eq!(cells.n_running(), 0);
+
+    cells.run("up");
+    cells.wait_for_text("status --cell 2", "cell 2/2");
+    cells.run("topic create t --cell 1");
+    for key in 0..12 {
+        cells.run(&format!("publish t 1 --type a.v1 --key {key} --cell 1"));
+    }
+    cells.wait_for_text("-o jsonl tail t --from start --no-follow --cell 2", "a.v1");
+}
+
+/// Each cell has its own instances, although the file fixes their port. Dependencies and commands run once.
+#[test]
+#[ignore = "broker"]
+fn a_project_runs_in_each_cell() {
+    let (broker, cells) = (Broker::any(Kind::chosen_with_log()), Cluster::new(&[RELAXED]));
+    let _down = Down(&cells);
+    let project = format!(
+        r#"nodes = 1
+        build = "echo build >> steps"
+        setup = "echo setup >> steps"
+        [dependencies.db]
+        command = ["sleep", "600"]
+        [services.welcome]
+        command = [{:?}]
+        consume = {{ welcome = ["users"] }}
+        port = {}"#,
+        example("welcome"),
+        free_port()
+    );
+    cells.folder.write("tidings.project.toml", project);
+    cells.folder.write("cells.toml", format!("[broker]\ntopics = [\"users={}\"]", new_place()));
+    cells.run(&format!("up --port 0 --cells 2 --broker {} --config cells.toml", broker.url));
+    assert_eq!(text_of(cells.folder.join("steps")), "build\nsetup\n");
+    assert_eq!(running(&cells, "db"), [1]);
+    cells.run("scale welcome=2 --cell 2");
+    assert_eq!(running(&cells, "welcome"), [1, 2, 2]);
+}

@@ -1,0 +1,93 @@
+//! A service that keeps the numbers of each key's events, so its state shows losses, repeats and order.
+
+use tidings::axum::Router;
+use tidings::axum::extract::{Path, State};
+use tidings::axum::routing::get;
+use tidings::prelude::*;
+use tidings_bridges::Bridges;
+
+pub(crate) fn add_to(node: Node) -> tidings::Result<Node> {
+    node.service(|| Marks).routes(routes).bridges()
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "marks", type = "marks.v1", key = key)]
+struct Mark {
+    key: String,
+    number: u64,
+    /// The handler emits the number to each of these keys.
+    #[serde(default)]
+    pass_to: Vec<String>,
+}
+
+impl Mark {
+    fn new(key: String, number: u64) -> Self {
+        Self { key, number, pass_to: Vec::new() }
+    }
+}
+
+impl Request for Mark {
+    /// How many events its key has had.
+    type Reply = usize;
+}
+
+struct Marks;
+
+impl Service for Marks {
+    const GROUP: &'static str = "marks";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::mark)
+    }
+}
+
+impl Stateful for Marks {
+    type State = Vec<u64>;
+}
+
+impl Marks {
+    async fn mark(&mut self, numbers: &mut Vec<u64>, mark: Mark, cx: &mut Cx) -> Handled {
+        numbers.push(mark.number);
+        cx.reply(numbers.len());
+        for key in mark.pass_to {
+            cx.emit(Mark::new(key, mark.number));
+        }
+        Ok(())
+    }
+}
+
+/// Emits the number 0 to the key `k0` once a minute.
+pub(crate) struct Clock;
+
+impl Service for Clock {
+    const GROUP: &'static str = "clock";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.cron("minute", "* * * * *", Self::tick)
+    }
+}
+
+impl Clock {
+    async fn tick(&mut self, _: Tick, cx: &mut Cx) -> Handled {
+        cx.emit(Mark::new("k0".to_owned(), 0));
+        Ok(())
+    }
+}
+
+/// Each route answers with the number of the key's events, or with its error.
+fn routes(publisher: Publisher) -> Router {
+    Router::new()
+        .route("/ask/{key}", get(ask))
+        .route("/read/{key}", get(read))
+        .with_state(publisher)
+}
+
+async fn ask(State(publisher): State<Publisher>, Path(key): Path<String>) -> String {
+    let reply = publisher.ask("marks", &Mark::new(key, 0), 8.secs()).await;
+    reply.map_or_else(|error| error.to_string(), |n_events| n_events.to_string())
+}
+
+async fn read(State(publisher): State<Publisher>, Path(key): Path<String>) -> String {
+    let state = publisher.state::<Marks>(key).await;
+    state.map_or_else(|error| error.to_string(), |it| it.unwrap_or_default().len().to_string())
+}
