@@ -21,8 +21,8 @@ export function clusterPage() {
       'div.title',
       h('h1', cell ? `Cell ${cell.number} of ${cell.n_cells}` : 'Cluster'),
       h('span.soft', nodes.length > 1 ? `${up} of ${nodes.length} nodes are up` : 'one node'),
+      cell ? cellView(cell) : null,
     ),
-    cell ? cellView(cell) : null,
     h(
       'div',
       problems.map((problem) => problemView(problem)),
@@ -190,13 +190,12 @@ function nodeView(node, hasOthers) {
 
 function cellView({ partitions, n_partitions, lag, unsent }) {
   return h(
-    'p.soft',
-    { key: 'cell' },
-    'Owns the partitions ',
+    'span.soft',
+    'partitions ',
     h('b', partitions.join(', ')),
     ` of ${n_partitions} · lag at the broker `,
-    h('b', lag === null ? 'unknown' : count(lag)),
+    h('b', lag === null ? 'unknown' : count(lag, 'message')),
     ' · unsent ',
-    h('b', count(unsent)),
+    h('b', count(unsent, 'event')),
   );
 }
