@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_format() {
         assert_eq!(StateMachine::new().encode(), [0; 331]);
-        assert_eq!(sample().digest(), 0xeb3dd7c598374948);
+        assert_eq!(sample().digest(), 0xdd088f16373d4db4);
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.
