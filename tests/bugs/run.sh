@@ -24,7 +24,7 @@ for bug in "$@"; do
     plant <"$bug"
     if [ -n "$test" ]; then
         # `.ci/full` also runs the test without a bug.
-        if violation=$(grep -m1 '"verdict":"fail"' <<<"$(accept "$test")"); then
+        if violation=$(grep -m1 -oP '"audits":\[\{.*\K"violations":\["(?!no process).*' <<<"$(accept "$test")"); then
             echo "ok   $bug: ${violation:0:300}"
         else
             echo "FAIL $bug: $test reported no violation" && status=1

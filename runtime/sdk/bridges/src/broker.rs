@@ -16,6 +16,7 @@ use tidings_types::offset::EventPosition;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::bookmarks::{Bookmarks, Extent};
+use crate::catch_up::SharedCatchUp;
 use crate::claim::Claim;
 use crate::message::Message;
 use crate::properties::BrokerProperties;
@@ -37,6 +38,7 @@ pub(crate) struct Bridge {
     pub(crate) n_partitions: u16,
     /// Set if this is the sender or the reader of a cell.
     pub(crate) cell: Option<Cell>,
+    pub(crate) catch_up: SharedCatchUp,
     /// The broker has refused a whole batch as too large, or has sent a batch with a message that
     /// cannot be read.
     pub(crate) needs_small_batches: Arc<AtomicBool>,
@@ -65,9 +67,18 @@ impl Bridge {
             note: is_unordered.then(|| note.to_owned()),
             ..BridgeInfo::default()
         });
-        let (needs_small_batches, last_read) = Default::default();
+        let (catch_up, needs_small_batches, last_read) = Default::default();
         let status = Arc::new(status);
-        Self { name, config, n_partitions: 0, cell: None, needs_small_batches, last_read, status }
+        Self {
+            name,
+            config,
+            n_partitions: 0,
+            cell: None,
+            catch_up,
+            needs_small_batches,
+            last_read,
+            status,
+        }
     }
 
     /// Names the bridge in lists of services and groups.

@@ -42,6 +42,9 @@ mod stamp;
 mod exact_copy;
 
 #[cfg(feature = "_client")]
+mod catch_up;
+
+#[cfg(feature = "_client")]
 #[cfg_attr(
     not(any(feature = "nats", feature = "kafka")),
     allow(dead_code, reason = "RabbitMQ has no positions")

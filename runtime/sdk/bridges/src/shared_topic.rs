@@ -26,7 +26,7 @@ pub(crate) async fn stamps_for(
     batch: &[Delivery],
 ) -> Result<Option<Vec<Stamp>>, CommandError> {
     // An old floor would do, but an old state might not know that an event is redriven.
-    node.catch_up().await?;
+    bridge.catch_up.run(node.catch_up()).await?;
     let (cell, group, topic, source) =
         (bridge.cell, bridge.group(), bridge.topic(), bridge.source());
     let events: Vec<_> = batch.iter().map(|it| (it.offset, it.event.check)).collect();
