@@ -265,7 +265,7 @@ fn setup() -> Vec<Command> {
         let patterns =
             || topics.iter().map(|topic| topic.parse().expect("the pattern is valid")).collect();
         let consume = groups.clone().map(|group| (group, patterns())).collect();
-        let permissions = Permissions { consume, publish: patterns(), publish_rate: None };
+        let permissions = Permissions { consume, publish: patterns(), ..Permissions::default() };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
         for name in groups {

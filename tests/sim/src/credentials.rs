@@ -19,7 +19,7 @@ pub(crate) fn permissions(plan: &Plan, first_group: usize) -> Permissions {
     Permissions {
         consume: groups.map(|group| (group, topics.clone())).collect(),
         publish: topics,
-        publish_rate: None,
+        ..Permissions::default()
     }
 }
 

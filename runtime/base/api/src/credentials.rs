@@ -1,11 +1,11 @@
-//! Credentials: the groups and topics that a service may use.
+//! Credentials: the role, groups and topics of a service or a person.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
-use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::credential::{Permissions, Role, TopicPattern};
 use tidings_types::name::{CredentialName, GroupName};
 
 use crate::fields::null_as_default;
@@ -15,7 +15,7 @@ use crate::fields::null_as_default;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CredentialInfo {
     pub name: String,
-    /// In JSON, the fields `consume`, `publish` and `publish_rate`.
+    /// In JSON, the fields `consume`, `publish`, `publish_rate` and `role`.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: Permissions,
@@ -25,6 +25,17 @@ pub struct CredentialInfo {
     pub old_secret_expires_at: Option<String>,
     /// The number of open instances that use it, including lost instances.
     pub instances: u64,
+}
+
+/// The sender of a request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CallerInfo {
+    /// The name of its credential. `None` for the token of the nodes, or if the node needs no token.
+    pub name: Option<String>,
+    #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
+    pub permissions: Permissions,
 }
 
 /// A credential with its new secret. The cluster does not store the secret, so it is shown only once.
@@ -62,6 +73,10 @@ pub struct NewCredential {
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
+    /// `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
+    pub role: Role,
 }
 
 /// `consume` and `publish` are required, so that a request cannot withdraw permissions by omission.
@@ -78,6 +93,10 @@ pub struct NewPermissions {
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
+    /// `service`, `metrics`, `viewer`, `reader`, `team` or `admin`. The default is `service`.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
+    pub role: Role,
 }
 
 /// The terms on which a secret is replaced.
@@ -91,13 +110,13 @@ pub struct RotateRequest {
 
 impl NewCredential {
     pub fn new(name: &CredentialName, permissions: &Permissions) -> Self {
-        let Permissions { consume, publish, publish_rate } = permissions.clone();
-        Self { name: name.clone(), consume, publish, publish_rate }
+        let Permissions { consume, publish, publish_rate, role } = permissions.clone();
+        Self { name: name.clone(), consume, publish, publish_rate, role }
     }
 }
 
 impl From<Permissions> for NewPermissions {
-    fn from(Permissions { consume, publish, publish_rate }: Permissions) -> Self {
-        Self { consume, publish, publish_rate }
+    fn from(Permissions { consume, publish, publish_rate, role }: Permissions) -> Self {
+        Self { consume, publish, publish_rate, role }
     }
 }

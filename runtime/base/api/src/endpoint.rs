@@ -1,6 +1,6 @@
 //! The parts of a row in the route table, and the code that each row becomes.
 
-/// The callers that may use a route. An operator may use all routes.
+/// The callers that may use a route. The token of the nodes and the role `admin` may use all routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// Everybody, without a token.
@@ -9,14 +9,28 @@ pub enum Permission {
     Credential,
     /// A credential that may publish to the `{topic}`.
     Publisher,
-    /// A credential that names the `{group}`.
+    /// A credential that names the `{group}`, or whoever may look at the cluster.
     Member,
+    /// A credential that names the `{group}`, or the role `reader`.
+    KeyReader,
     /// A credential that names the `{group}`, and may read all topics of that group.
     Consumer,
     /// The same, for the group of the `{lease}`.
     LeaseHolder,
-    /// Only an operator.
-    Operator,
+    /// Every role but `service`.
+    Metrics,
+    /// The roles `viewer`, `reader` and `team`. The handler must conceal the data that the caller may not read.
+    Viewer,
+    /// The role `reader`, or a team that may publish or consume the `{topic}`.
+    TopicReader,
+    /// The role `reader`, or a team that is a [`Consumer`](Self::Consumer).
+    GroupReader,
+    /// A team that may publish to the `{topic}`, or to the `topic` of the query if the path has none.
+    TopicOwner,
+    /// A team that is a [`Consumer`](Self::Consumer).
+    GroupOwner,
+    /// Nobody else.
+    Admin,
 }
 
 /// A route as a type, whose fields are the parameters of its path.

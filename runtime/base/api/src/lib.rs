@@ -4,6 +4,7 @@
 //! programs report with its types. Scripts rely on them: fields are added and never renamed. After a change, also of
 //! a doc comment, run `cargo openapi`. The crate depends on no part of a node, so that a client can use it alone.
 
+mod audit;
 mod backlog;
 mod backup;
 mod bridges;
@@ -34,6 +35,7 @@ mod test_mode;
 mod text;
 mod topics;
 
+pub use audit::*;
 pub use backlog::*;
 pub use backup::*;
 pub use bridges::*;

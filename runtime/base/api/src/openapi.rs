@@ -249,7 +249,9 @@ impl Document {
             Some("array") => {
                 vec![self.sample(&schema["items"], (owner, &format!("{at}/0")), fields); 2].into()
             }
-            Some("string") => schema["enum"][0].as_str().unwrap_or("a").into(),
+            Some("string") => {
+                schema["enum"][0].as_str().or(schema["examples"][0].as_str()).unwrap_or("a").into()
+            }
             Some("boolean") => true.into(),
             _ => 1.into(),
         }

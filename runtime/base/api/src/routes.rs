@@ -26,27 +26,27 @@ routes! {
             query PublishQuery, body EventBody<'_> => 200 | 201 | 202, json PublishedInfo;
         /// Read a page of events, or search from the newest event back. The header `accept` can ask for
         /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
-        ReadEvents(topic) = GET "/v1/topics/{topic}/events" for Operator, query PageQuery => 200, json EventPage;
+        ReadEvents(topic) = GET "/v1/topics/{topic}/events" for TopicReader, query PageQuery => 200, json EventPage;
         /// Show how each group handled the event at an offset.
-        ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Operator,
+        ShowEventAt(topic, offset) = GET "/v1/topics/{topic}/events/{offset}" for Viewer,
             query HistoryQuery => 200, json DeliveryHistoryInfo;
         /// Find an event, and show how each group handled it.
-        ShowEvent(id) = GET "/v1/events/{id}" for Operator, query IdQuery => 200, json DeliveryHistoryInfo;
+        ShowEvent(id) = GET "/v1/events/{id}" for Viewer, query IdQuery => 200, json DeliveryHistoryInfo;
         /// Follow an event or a key through all services. Give `id` with or without `topic`, or `key`, or `topic` and
         /// `offset`.
-        ShowChain() = GET "/v1/chain" for Operator, query ChainQuery => 200, json ChainInfo;
+        ShowChain() = GET "/v1/chain" for Viewer, query ChainQuery => 200, json ChainInfo;
         /// Export the state for a backup. Only this version of `tidings backup` reads the format.
-        ExportState() = GET "/v1/backup/state" for Operator, query ExportStateQuery => 200, raw BINARY;
+        ExportState() = GET "/v1/backup/state" for Admin, query ExportStateQuery => 200, raw BINARY;
         /// Export events for a backup. Only this version of `tidings backup` reads the format.
-        ExportEvents() = GET "/v1/backup/events" for Operator, query ExportEventsQuery => 200, raw BINARY;
+        ExportEvents() = GET "/v1/backup/events" for Admin, query ExportEventsQuery => 200, raw BINARY;
         /// Export a page of the store for a backup. Only this version of `tidings backup` reads the format.
-        ExportRows() = GET "/v1/backup/rows" for Operator, query ExportRowsQuery => 200, raw BINARY;
+        ExportRows() = GET "/v1/backup/rows" for Admin, query ExportRowsQuery => 200, raw BINARY;
         /// Export log entries for a backup. Only this version of `tidings backup` reads the format.
-        ExportEntries() = GET "/v1/backup/entries" for Operator, query ExportEntriesQuery => 200, raw BINARY;
+        ExportEntries() = GET "/v1/backup/entries" for Admin, query ExportEntriesQuery => 200, raw BINARY;
         /// List the next scheduled events.
-        ListScheduled() = GET "/v1/scheduled" for Operator, query ScheduledQuery => 200, json ScheduledList;
+        ListScheduled() = GET "/v1/scheduled" for Viewer, query ScheduledQuery => 200, json ScheduledList;
         /// Cancel a scheduled event. An id of several topics or sources is refused.
-        CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Operator, query CancelQuery => 200, json CancelInfo;
+        CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for TopicOwner, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
         /// Wait for events of a group, which is created if it does not exist.
@@ -58,173 +58,175 @@ routes! {
     }
     "topics" {
         /// List the topics.
-        ListTopics() = GET "/v1/topics" for Operator => 200, json Vec<TopicInfo>;
+        ListTopics() = GET "/v1/topics" for Viewer => 200, json Vec<TopicInfo>;
         /// Create a topic. The status is 200 if the topic existed. A credential must be allowed to publish to it, and
         /// learns nothing of its other users.
         CreateTopic() = POST "/v1/topics" for Credential, body NewTopic => 200 | 201, json TopicInfo;
         /// Show a topic.
-        ShowTopic(topic) = GET "/v1/topics/{topic}" for Operator => 200, json TopicInfo;
+        ShowTopic(topic) = GET "/v1/topics/{topic}" for Viewer => 200, json TopicInfo;
         /// Change the retention of a topic. Settings that are missing stay as they are.
-        ChangeTopic(topic) = PUT "/v1/topics/{topic}" for Operator,
+        ChangeTopic(topic) = PUT "/v1/topics/{topic}" for TopicOwner,
             query DryRunQuery, body TopicSettings => 200, json TopicChangeInfo;
         /// Remove a topic with its events.
-        RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for Operator, query DryRunQuery => 200, json TopicInfo;
+        RemoveTopic(topic) = DELETE "/v1/topics/{topic}" for TopicOwner, query DryRunQuery => 200, json TopicInfo;
     }
     "groups" {
         /// List the consumer groups.
-        ListGroups() = GET "/v1/groups" for Operator => 200, json Vec<GroupInfo>;
+        ListGroups() = GET "/v1/groups" for Viewer => 200, json Vec<GroupInfo>;
         /// Show a group with its backlog.
         ShowGroup(group) = GET "/v1/groups/{group}" for Member => 200, json GroupInfo;
         /// Change the limits of a group. Limits that are missing stay as they are, and a lower limit deletes nothing.
-        ChangeGroup(group) = PUT "/v1/groups/{group}" for Operator, body GroupLimits => 200, json GroupInfo;
+        ChangeGroup(group) = PUT "/v1/groups/{group}" for GroupOwner, body GroupLimits => 200, json GroupInfo;
         /// Remove a group with its positions and dead letters.
-        RemoveGroup(group) = DELETE "/v1/groups/{group}" for Operator, query RemoveGroupQuery => 200, json GroupInfo;
+        RemoveGroup(group) = DELETE "/v1/groups/{group}" for GroupOwner, query RemoveGroupQuery => 200, json GroupInfo;
         /// Stop delivery to a group.
-        PauseGroup(group) = POST "/v1/groups/{group}/pause" for Operator, body Empty => 200, json GroupInfo;
+        PauseGroup(group) = POST "/v1/groups/{group}/pause" for GroupOwner, body Empty => 200, json GroupInfo;
         /// Resume delivery to a group.
-        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for Operator, body Empty => 200, json GroupInfo;
+        ResumeGroup(group) = POST "/v1/groups/{group}/resume" for GroupOwner, body Empty => 200, json GroupInfo;
         /// Move the position of a group on a topic.
-        Seek(group) = POST "/v1/groups/{group}/seek" for Operator, body SeekRequest => 200, json SeekInfo;
+        Seek(group) = POST "/v1/groups/{group}/seek" for GroupOwner, body SeekRequest => 200, json SeekInfo;
         /// Make a group stop reading a topic, or a pattern such as `orders.*`, that none of its members handles.
-        Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for Operator,
+        Unsubscribe(group, topic) = DELETE "/v1/groups/{group}/topics/{topic}" for GroupOwner,
             query DryRunQuery => 200, json SubscriptionInfo;
         /// Make a group forget an event type.
-        ForgetType(group) = POST "/v1/groups/{group}/forget" for Operator, body ForgetRequest => 200, json ForgetInfo;
+        ForgetType(group) = POST "/v1/groups/{group}/forget" for GroupOwner, body ForgetRequest => 200, json ForgetInfo;
         /// List the events that are retried.
-        ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Operator => 200, json RetryingList;
+        ListRetrying(group) = GET "/v1/groups/{group}/retrying" for Viewer => 200, json RetryingList;
         /// Retry events now.
-        Retry(group) = POST "/v1/groups/{group}/retry" for Operator, body RetryRequest => 200, json RetryInfo;
+        Retry(group) = POST "/v1/groups/{group}/retry" for GroupOwner, body RetryRequest => 200, json RetryInfo;
     }
     "state" {
         /// Show the state and the timers of a key.
-        ShowState(group) = GET "/v1/groups/{group}/state" for Member, query ReadStateQuery => 200, json KeyStateInfo;
+        ShowState(group) = GET "/v1/groups/{group}/state" for KeyReader, query ReadStateQuery => 200, json KeyStateInfo;
         /// Replace the state of a key, and keep its timers.
-        SetState(group) = PUT "/v1/groups/{group}/state" for Operator,
+        SetState(group) = PUT "/v1/groups/{group}/state" for GroupOwner,
             query KeyQuery, body NewState => 200, json StateEditInfo;
         /// Remove the state and the timers of a key.
-        RemoveState(group) = DELETE "/v1/groups/{group}/state" for Operator, query KeyQuery => 200, json StateEditInfo;
+        RemoveState(group) = DELETE "/v1/groups/{group}/state" for GroupOwner, query KeyQuery => 200, json StateEditInfo;
         /// List keys with their states.
-        ListStates(group) = GET "/v1/groups/{group}/state/keys" for Operator,
+        ListStates(group) = GET "/v1/groups/{group}/state/keys" for GroupReader,
             query KeyPageQuery => 200, json KeyStatePage;
         /// List the timers that have not fired.
-        ListTimers(group) = GET "/v1/groups/{group}/state/timers" for Operator,
+        ListTimers(group) = GET "/v1/groups/{group}/state/timers" for GroupReader,
             query KeyPageQuery => 200, json TimerPage;
         /// Delete all state and dead letters of a group, and deliver all retained events again.
-        ResetState(group) = POST "/v1/groups/{group}/state/reset" for Operator,
+        ResetState(group) = POST "/v1/groups/{group}/state/reset" for GroupOwner,
             body ResetRequest => 200, json ResetInfo;
     }
     "dead letters" {
         /// Make an event a dead letter at once.
-        AddDeadLetter(group) = POST "/v1/groups/{group}/dead-letter" for Operator,
+        AddDeadLetter(group) = POST "/v1/groups/{group}/dead-letter" for GroupOwner,
             body DeadLetterRequest => 200, json DeadLetterInfo;
         /// List the dead letters of all groups.
-        ListDeadLetters() = GET "/v1/dead" for Operator, query DeadLetterQuery => 200, json DeadLetterList;
+        ListDeadLetters() = GET "/v1/dead" for Viewer, query DeadLetterQuery => 200, json DeadLetterList;
         /// List the dead letters of a group.
-        ListDeadLettersOfGroup(group) = GET "/v1/groups/{group}/dead" for Operator,
+        ListDeadLettersOfGroup(group) = GET "/v1/groups/{group}/dead" for Viewer,
             query DeadLetterQuery => 200, json DeadLetterList;
         /// Show a dead letter.
-        ShowDeadLetter(group, topic, offset) = GET "/v1/groups/{group}/dead/{topic}/{offset}" for Operator
+        ShowDeadLetter(group, topic, offset) = GET "/v1/groups/{group}/dead/{topic}/{offset}" for Viewer
             => 200, json DeadLetterInfo;
         /// Replace the payload for the next redrive.
-        EditDeadLetter(group, topic, offset) = PUT "/v1/groups/{group}/dead/{topic}/{offset}" for Operator,
+        EditDeadLetter(group, topic, offset) = PUT "/v1/groups/{group}/dead/{topic}/{offset}" for GroupOwner,
             body NewPayload => 200, json DeadLetterInfo;
         /// Deliver dead letters again.
-        Redrive(group) = POST "/v1/groups/{group}/dead/redrive" for Operator,
+        Redrive(group) = POST "/v1/groups/{group}/dead/redrive" for GroupOwner,
             body SelectionRequest => 200, json RedriveInfo;
         /// Delete dead letters.
-        Discard(group) = POST "/v1/groups/{group}/dead/discard" for Operator,
+        Discard(group) = POST "/v1/groups/{group}/dead/discard" for GroupOwner,
             body SelectionRequest => 200, json DiscardInfo;
     }
     "erasures" {
         /// Erase the events, dead letters, scheduled events, replies and state of keys. While the status is 202, send
         /// the request again with the `cursor` of the response. Repeating an erasure is harmless.
-        Erase() = POST "/v1/erasures" for Operator, body EraseRequest => 200 | 202, json EraseInfo;
+        Erase() = POST "/v1/erasures" for Admin, body EraseRequest => 200 | 202, json EraseInfo;
         /// List the erasures whose bytes some node has not wiped yet.
-        ListErasures() = GET "/v1/erasures" for Operator, query ErasureQuery => 200, json ErasureList;
+        ListErasures() = GET "/v1/erasures" for Viewer, query ErasureQuery => 200, json ErasureList;
     }
     "services" {
         /// List the supervision trees of this node.
-        ListServices() = GET "/v1/services" for Operator => 200, json Vec<ServiceInfo>;
+        ListServices() = GET "/v1/services" for Viewer => 200, json Vec<ServiceInfo>;
         /// Show the supervision tree of a service.
-        ShowService(group) = GET "/v1/services/{group}" for Operator => 200, json ServiceInfo;
+        ShowService(group) = GET "/v1/services/{group}" for Viewer => 200, json ServiceInfo;
         /// Restart a service on all nodes and instances, and end the leases of its HTTP clients.
-        RestartService(group) = POST "/v1/services/{group}/restart" for Operator, body Empty => 200, json RestartInfo;
+        RestartService(group) = POST "/v1/services/{group}/restart" for GroupOwner, body Empty => 200, json RestartInfo;
         /// List the service instances.
-        ListInstances() = GET "/v1/instances" for Operator => 200, json Vec<InstanceInfo>;
+        ListInstances() = GET "/v1/instances" for Viewer => 200, json Vec<InstanceInfo>;
         /// List the bridges to other brokers.
-        ListBridges() = GET "/v1/bridges" for Operator => 200, json Vec<BridgeInfo>;
+        ListBridges() = GET "/v1/bridges" for Viewer => 200, json Vec<BridgeInfo>;
     }
     "schedules" {
         /// List the cron schedules.
-        ListSchedules() = GET "/v1/schedules" for Operator => 200, json Vec<ScheduleInfo>;
+        ListSchedules() = GET "/v1/schedules" for Viewer => 200, json Vec<ScheduleInfo>;
         /// Show a cron schedule with its next due times.
-        ShowSchedule(name) = GET "/v1/schedules/{name}" for Operator => 200, json ScheduleInfo;
+        ShowSchedule(name) = GET "/v1/schedules/{name}" for Viewer => 200, json ScheduleInfo;
         /// Create or change a cron schedule. Repeating the request changes nothing.
-        SetSchedule(name) = PUT "/v1/schedules/{name}" for Operator, body NewSchedule => 200, json ScheduleInfo;
+        SetSchedule(name) = PUT "/v1/schedules/{name}" for Admin, body NewSchedule => 200, json ScheduleInfo;
         /// Remove a cron schedule that no running service declares.
-        RemoveSchedule(name) = DELETE "/v1/schedules/{name}" for Operator => 200, json ScheduleInfo;
+        RemoveSchedule(name) = DELETE "/v1/schedules/{name}" for Admin => 200, json ScheduleInfo;
         /// Publish an extra tick now.
-        RunSchedule(name) = POST "/v1/schedules/{name}/run" for Operator, body Empty => 200, json ScheduleInfo;
+        RunSchedule(name) = POST "/v1/schedules/{name}/run" for Admin, body Empty => 200, json ScheduleInfo;
     }
     "credentials" {
+        /// Show the name, the role and the permissions of the caller.
+        ShowCaller() = GET "/v1/whoami" for Credential => 200, json CallerInfo;
         /// List the credentials, without secrets.
-        ListCredentials() = GET "/v1/credentials" for Operator => 200, json Vec<CredentialInfo>;
+        ListCredentials() = GET "/v1/credentials" for Admin => 200, json Vec<CredentialInfo>;
         /// Create a credential.
-        CreateCredential() = POST "/v1/credentials" for Operator, body NewCredential => 201, json IssuedCredential;
+        CreateCredential() = POST "/v1/credentials" for Admin, body NewCredential => 201, json IssuedCredential;
         /// Show a credential.
-        ShowCredential(name) = GET "/v1/credentials/{name}" for Operator => 200, json CredentialInfo;
+        ShowCredential(name) = GET "/v1/credentials/{name}" for Admin => 200, json CredentialInfo;
         /// Revoke a credential.
-        RevokeCredential(name) = DELETE "/v1/credentials/{name}" for Operator => 200, json CredentialInfo;
+        RevokeCredential(name) = DELETE "/v1/credentials/{name}" for Admin => 200, json CredentialInfo;
         /// Replace the permissions of a credential.
-        SetPermissions(name) = PUT "/v1/credentials/{name}/permissions" for Operator,
+        SetPermissions(name) = PUT "/v1/credentials/{name}/permissions" for Admin,
             body NewPermissions => 200, json CredentialInfo;
         /// Make a new secret.
-        RotateCredential(name) = POST "/v1/credentials/{name}/rotate" for Operator,
+        RotateCredential(name) = POST "/v1/credentials/{name}/rotate" for Admin,
             body RotateRequest => 200, json IssuedCredential;
     }
     "schemas" {
         /// List the event types of all topics, with their schemas.
-        ListSchemas() = GET "/v1/schemas" for Operator => 200, json Vec<TopicTypesInfo>;
+        ListSchemas() = GET "/v1/schemas" for Viewer => 200, json Vec<TopicTypesInfo>;
         /// Show the event types of a topic, with their schemas.
-        ShowSchemas(topic) = GET "/v1/topics/{topic}/schemas" for Operator => 200, json TopicTypesInfo;
+        ShowSchemas(topic) = GET "/v1/topics/{topic}/schemas" for Viewer => 200, json TopicTypesInfo;
         /// Register a JSON Schema as the newest version of the caller or of a group. A credential must be allowed to
         /// publish to the topic, or to read it in that group.
         RegisterSchema(topic, r#type) = PUT "/v1/topics/{topic}/schemas/{type}" for Credential,
             query RegisterQuery, body JsonSchema => 200, json RegistrationInfo;
         /// Remove schemas of an event type.
-        RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for Operator,
+        RemoveSchemas(topic, r#type) = DELETE "/v1/topics/{topic}/schemas/{type}" for TopicOwner,
             query RemoveSchemasQuery => 200, json RemovedSchemasInfo;
         /// Get the AsyncAPI 3 document of the topics, types and groups.
-        DescribeEvents() = GET "/v1/asyncapi" for Operator => 200, json Value;
+        DescribeEvents() = GET "/v1/asyncapi" for Viewer => 200, json Value;
     }
     "cluster" {
         /// Show the status of this node and of the cluster.
-        ShowStatus() = GET "/v1/status" for Operator => 200, json StatusInfo;
+        ShowStatus() = GET "/v1/status" for Viewer => 200, json StatusInfo;
         /// Stream an overview once a second, as server-sent events. An event named `tick` has a whole `Overview`. In the
         /// lists of an event named `changes`, `[start, end]` repeats rows of the previous overview, and `[index, fields]`
         /// changes one of its rows.
-        Watch() = GET "/v1/live" for Operator => 200, raw "text/event-stream";
+        Watch() = GET "/v1/live" for Viewer => 200, raw "text/event-stream";
         /// List the nodes.
-        ListNodes() = GET "/v1/nodes" for Operator => 200, json Vec<NodeInfo>;
+        ListNodes() = GET "/v1/nodes" for Viewer => 200, json Vec<NodeInfo>;
         /// Let a node finish its events and hand over.
-        DrainNode(node) = POST "/v1/nodes/{node}/drain" for Operator, body Empty => 202, json NodeChangeInfo;
+        DrainNode(node) = POST "/v1/nodes/{node}/drain" for Admin, body Empty => 202, json NodeChangeInfo;
         /// Remove nodes for good.
-        RemoveNodes() = POST "/v1/nodes/remove" for Operator, body NodeRemoval => 200, json NodeChangeInfo;
+        RemoveNodes() = POST "/v1/nodes/remove" for Admin, body NodeRemoval => 200, json NodeChangeInfo;
         /// Stop waiting for nodes that are lost.
-        ContinueWithout() = POST "/v1/nodes/continue-without" for Operator, body LostNodes => 200, json NodeChangeInfo;
+        ContinueWithout() = POST "/v1/nodes/continue-without" for Admin, body LostNodes => 200, json NodeChangeInfo;
         /// Show the rates of the last hour.
-        ShowHistory() = GET "/v1/history" for Operator => 200, json HistoryInfo;
+        ShowHistory() = GET "/v1/history" for Viewer => 200, json HistoryInfo;
         /// List the newest incidents.
-        ListIncidents() = GET "/v1/incidents" for Operator => 200, json Vec<IncidentInfo>;
+        ListIncidents() = GET "/v1/incidents" for Viewer => 200, json Vec<IncidentInfo>;
         /// Explain an error code.
-        ExplainCode(code) = GET "/v1/problems/{code}" for Operator => 200, json ErrorCodeInfo;
+        ExplainCode(code) = GET "/v1/problems/{code}" for Credential => 200, json ErrorCodeInfo;
         /// Get the OpenAPI document of this API.
         DescribeApi() = GET "/v1/openapi.json" for Credential => 200, json Value;
     }
     "tests" {
         /// Skip time, and wait until the events that become due are settled. Only a node of `tidings serve --test`
         /// allows this.
-        AdvanceTime() = POST "/v1/test/advance" for Operator, body AdvanceRequest => 200, json AdvanceInfo;
+        AdvanceTime() = POST "/v1/test/advance" for Admin, body AdvanceRequest => 200, json AdvanceInfo;
     }
     // Orchestrators and load balancers send their probes without a token.
     "monitoring" {
@@ -235,7 +237,7 @@ routes! {
         /// Say whether the process accepts work.
         Readyz() = GET "/readyz" for Public, query ReadyQuery => 200, raw "text/plain";
         /// Get the metrics of the process.
-        Metrics() = GET "/metrics" for Operator => 200, raw "application/openmetrics-text";
+        Metrics() = GET "/metrics" for Metrics => 200, raw "application/openmetrics-text";
     }
     // These files contain no data, and a browser cannot send a token with its first request.
     "dashboard" {

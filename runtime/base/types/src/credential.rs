@@ -1,4 +1,4 @@
-//! Credentials: the groups and topics that a service may use, and the keys that recognise its secret.
+//! Credentials: the role, groups and topics of a service or a person, and the keys that recognise its secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -66,6 +66,58 @@ pub struct Permissions {
     pub publish: BTreeSet<TopicPattern>,
     /// The events per second that it may publish, schedule and emit in the whole cluster. `None` is no limit.
     pub publish_rate: Option<NonZeroU32>,
+    #[serde(default)]
+    pub role: Role,
+}
+
+/// What a credential may do over HTTP, besides using its groups and topics. The order is persisted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Nothing more.
+    #[default]
+    Service,
+    /// Reads the metrics.
+    Metrics,
+    /// Looks at the whole cluster, without payloads, state and error texts.
+    Viewer,
+    /// A viewer who also reads all payloads, state and error texts.
+    Reader,
+    /// A viewer who also reads and operates the groups and topics of the credential.
+    Team,
+    /// Everything that the token of the nodes allows.
+    Admin,
+}
+
+impl Role {
+    pub const ALL: [Self; 6] =
+        [Self::Service, Self::Metrics, Self::Viewer, Self::Reader, Self::Team, Self::Admin];
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Service => "service",
+            Self::Metrics => "metrics",
+            Self::Viewer => "viewer",
+            Self::Reader => "reader",
+            Self::Team => "team",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+impl FromStr for Role {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = Self::ALL.into_iter().find(|role| role.as_str() == text);
+        found.ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::as_str).join(", ")))
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
 }
 
 impl Permissions {
@@ -260,9 +312,19 @@ pub enum Forbidden {
     Pattern { credential: CredentialName, group: String, pattern: TopicPattern },
     #[error("the pattern {pattern} can match nothing, because internal topics are closed")]
     InternalPattern { pattern: TopicPattern },
+    #[error("nobody may change or remove the audit topic")]
+    AuditTopic,
 }
 
 impl Forbidden {
+    /// Checks that operators may remove a topic, and change its retention.
+    ///
+    /// # Errors
+    /// [`Self::AuditTopic`] for that topic.
+    pub fn check_changeable(topic: &TopicName) -> Result<(), Self> {
+        if topic.is_audit() { Err(Self::AuditTopic) } else { Ok(()) }
+    }
+
     /// Checks that users may create a topic, publish to it and subscribe to it.
     ///
     /// # Errors

@@ -214,6 +214,8 @@ pub(crate) const INTERNAL_PREFIX: &str = "tidings.";
 pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 /// The name of a [tick topic](GroupName::tick_topic) begins with this and a dot.
 pub const TICK_TOPIC_PREFIX: &str = "tidings.schedules";
+/// The topic in which the nodes record the changes of operators.
+pub const AUDIT_TOPIC: &str = "tidings.audit";
 
 impl GroupName {
     /// The group that a broadcast service with this name has for an owner, such as `users.n2`.
@@ -281,6 +283,15 @@ pub enum TopicSource {
 }
 
 impl TopicName {
+    /// The [`AUDIT_TOPIC`].
+    pub fn audit() -> Self {
+        Self(AUDIT_TOPIC.to_owned())
+    }
+
+    pub fn is_audit(&self) -> bool {
+        self.0 == AUDIT_TOPIC
+    }
+
     /// The copy of this topic for a group.
     ///
     /// # Errors

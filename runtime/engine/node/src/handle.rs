@@ -10,6 +10,7 @@
 //! | [`Reports`] | reads the facts that the node knows about itself |
 //! | [`Control`] | drains the node, restarts services, changes members, and reaches other nodes |
 
+mod audit;
 mod cell;
 
 pub mod control;

@@ -29,13 +29,11 @@ impl Admin {
 }
 
 /// The readiness check of a bridge of this node. A node is ready without other brokers.
+///
+/// Everybody may read the checks, so they leave out the error, which can quote a payload.
 pub(crate) fn bridge_check((group, bridge): (GroupName, BridgeInfo)) -> CheckInfo {
     let is_degraded = bridge.state == "failing";
-    let detail = match bridge.last_error {
-        Some(error) if is_degraded => format!("failing: {error}"),
-        _ => bridge.state,
-    };
-    CheckInfo { check: group.to_string(), ok: true, is_degraded, detail }
+    CheckInfo { check: group.to_string(), ok: true, is_degraded, detail: bridge.state }
 }
 
 /// One description of each bridge. `of_nodes` has a description for each node that runs it.

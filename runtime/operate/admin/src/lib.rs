@@ -12,6 +12,7 @@ pub mod error;
 pub mod handler_journal;
 
 // The methods of `Admin`.
+mod audit;
 mod bridges;
 mod cluster;
 mod credentials;

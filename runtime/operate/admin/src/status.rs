@@ -106,7 +106,7 @@ impl Admin {
                 disk_space: space_text(log.space).to_owned(),
                 uptime_ms: millis(uptime),
                 data_dir: data_dir.display().to_string(),
-                topics: state.topics().count() as u64,
+                topics: state.topics().filter(|it| !it.name.is_audit()).count() as u64,
                 groups: state.group_ids().len() as u64,
             }
         };
@@ -224,11 +224,11 @@ impl Admin {
     pub async fn incidents(&self) -> Vec<IncidentInfo> {
         let others: BTreeMap<_, Vec<IncidentInfo>> =
             self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
+        let changes = self.recent_changes().await.unwrap_or_default();
         let (losses, node) = (self.losses().await.unwrap_or_default(), self.node.id().to_string());
         let losses = losses.iter().map(|record| loss_incident(record, &node));
-        merge_incidents(
-            others.into_values().flatten().chain(self.own_incidents()).chain(losses).collect(),
-        )
+        let noticed = others.into_values().flatten().chain(self.own_incidents());
+        merge_incidents(noticed.chain(losses).chain(changes).collect())
     }
 
     pub(crate) fn own_incidents(&self) -> Vec<IncidentInfo> {
@@ -265,7 +265,9 @@ impl Admin {
         view: &ClusterView,
     ) -> Result<(Vec<TopicView>, Vec<GroupView>), CallError> {
         let query = |state: &StateMachine| {
-            (state.topics().collect::<Vec<_>>(), state.groups().collect::<Vec<_>>())
+            // The audit topic is no traffic of the application, so it is shown only on request.
+            let topics = state.topics().filter(|it| !it.name.is_audit());
+            (topics.collect::<Vec<_>>(), state.groups().collect::<Vec<_>>())
         };
         let (topics, groups) = self.node.read_state(query).await?;
         let handled = |group: &GroupView| view.delivery(group.name.as_str()).handled_per_second;

@@ -7,6 +7,7 @@ use tidings_config::quantity::show_duration;
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::handle::reports::Scope;
 use tidings_state_machine::{GroupView, StateMachine, TopicView};
+use tidings_types::credential::Forbidden;
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
@@ -60,6 +61,7 @@ impl Admin {
         change: impl FnOnce(&mut TopicRetention),
         dry_run: bool,
     ) -> Result<TopicChangeInfo, FindError> {
+        Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
         let found = self.find_topic(name).await?;
         let (topic, info) = (found.id, self.describe_topic(found).await?);
         let mut retention = self.reader.topic(name).await?.retention;
@@ -95,6 +97,7 @@ impl Admin {
         name: &TopicName,
         dry_run: bool,
     ) -> Result<TopicInfo, FindError> {
+        Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
         let found = self.find_topic(name).await?;
         let (topic, info) = (found.id, self.describe_topic(found).await?);
         if !dry_run {

@@ -5,22 +5,25 @@
 //! in a local browser are then the threat: DNS rebinding lets them reach this machine under their own
 //! host name, so every host name but localhost is refused.
 //!
-//! A credential opens only the few routes that a service needs. It is checked even if the node needs no token.
+//! A credential opens the routes that a service needs, and those of its role. It is checked even if the node needs no token.
 
 use std::fmt;
 use std::net::IpAddr;
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, Uri, header};
 use subtle::ConstantTimeEq;
-use tidings_api::Permission;
+use tidings_api::routes::Route;
+use tidings_api::{CancelQuery, Permission};
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_node::lifecycle::instance::Secret;
+use tidings_types::credential::Role;
 
-use crate::caller::{Action, Caller};
+use crate::caller::{Action, Caller, invalid_secret};
 use crate::error_codes;
+use crate::identity::Identity;
 use crate::limits::TOKEN_BYTES_MIN;
-use crate::params::{group, topic};
+use crate::params::{group, query, topic};
 use crate::problem::Problem;
 use crate::routes::Matched;
 
@@ -82,39 +85,92 @@ impl AccessControl {
 
 /// Checks that the caller's credential, if it has sent one, is valid and allows this route.
 pub(crate) async fn authorize(
-    caller: &Caller,
+    caller: Caller,
     matched: Matched,
-    path: &str,
+    uri: &Uri,
     node: &NodeHandle,
-) -> Result<(), Problem> {
-    let Caller::Service(secret) = caller else { return Ok(()) };
-    // This node may not have applied the latest change of the credential yet.
-    node.catch_up().await?;
-    if let Some(action) = action_of(matched, path)? {
-        return caller.check(node, action).await;
+) -> Result<(Caller, Identity), Problem> {
+    let Caller::Service(secret) = &caller else {
+        let is_checked = matched.permission != Permission::Public;
+        return Ok((caller, if is_checked { Identity::of_token() } else { Identity::default() }));
+    };
+    let decide = || {
+        let permissions = node.authenticate(secret).ok_or_else(invalid_secret)?.permissions.clone();
+        let identity = Identity { name: Some(secret.name().clone()), permissions };
+        check_role(&identity, matched, uri).map(|action| (identity, action))
+    };
+    // Monitoring matters most while there is no leader, so for it the knowledge of this node suffices.
+    let (identity, action) = match matched.is_monitoring().then(decide) {
+        Some(Ok(allowed)) => allowed,
+        _ => {
+            // This node may not have applied the latest change of the credential yet.
+            node.catch_up().await?;
+            decide()?
+        }
+    };
+    if let Some(action) = action {
+        caller.check(node, action).await?;
     }
-    caller.check(node, Action::Authenticate).await?;
-    let detail = format!(
-        "credential {} may only publish, lease, report, register schemas, and show its groups and the state of their keys; \
-         this request needs the token of an operator",
-        secret.name()
-    );
-    Err(Problem::new(error_codes::FORBIDDEN, detail))
+    Ok((
+        if identity.role() == Role::Admin { Caller::Admin(secret.clone()) } else { caller },
+        identity,
+    ))
 }
 
-/// The action of a route that credentials may use. Its handler checks the topics in the body.
-fn action_of(matched: Matched, path: &str) -> Result<Option<Action>, Problem> {
-    let param = |name| matched.param(path, name).to_owned();
-    Ok(Some(match matched.permission {
-        Permission::Public | Permission::Credential => Action::Authenticate,
-        Permission::Publisher => Action::Publish(topic(param("{topic}"))?),
-        Permission::Member => Action::ShowGroup(group(param("{group}"))?),
-        Permission::Consumer => Action::Consume(group(param("{group}"))?, Vec::new()),
-        Permission::LeaseHolder => {
-            Action::Consume(param("{lease}").parse::<LeaseId>()?.group, Vec::new())
+/// Checks the role, and returns the action that the permissions must allow too. Handlers check the topics in a body.
+fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option<Action>, Problem> {
+    let Identity { permissions, .. } = identity;
+    let param = |name| matched.param(uri.path(), name).to_owned();
+    let consume = |group| Ok(Some(Action::Consume(group, Vec::new())));
+    let needed = match (matched.permission, identity.role()) {
+        (_, Role::Admin)
+        | (Permission::Public | Permission::Credential, _)
+        | (Permission::Metrics, Role::Metrics | Role::Viewer | Role::Reader | Role::Team)
+        | (Permission::Viewer | Permission::Member, Role::Viewer | Role::Reader | Role::Team)
+        | (
+            Permission::KeyReader | Permission::TopicReader | Permission::GroupReader,
+            Role::Reader,
+        ) => return Ok(None),
+        (Permission::Publisher, _) => return Ok(Some(Action::Publish(topic(param("{topic}"))?))),
+        (Permission::Consumer, _) => return consume(group(param("{group}"))?),
+        (Permission::LeaseHolder, _) => return consume(param("{lease}").parse::<LeaseId>()?.group),
+        (Permission::Metrics, _) => "the role metrics, viewer, reader, team or admin".to_owned(),
+        (Permission::Viewer, _) => "the role viewer, reader, team or admin".to_owned(),
+        (Permission::Admin, _) => "the role admin".to_owned(),
+        (needed @ (Permission::Member | Permission::KeyReader), _) => {
+            let group = group(param("{group}"))?;
+            if permissions.may_join(&group) {
+                return Ok(None);
+            }
+            let role = if needed == Permission::Member { Role::Viewer } else { Role::Reader };
+            format!("the role {role} or admin, or a credential with the group {group}")
         }
-        Permission::Operator => return Ok(None),
-    }))
+        (needed @ (Permission::GroupReader | Permission::GroupOwner), role) => {
+            let group = group(param("{group}"))?;
+            if role == Role::Team && permissions.may_join(&group) {
+                return consume(group);
+            }
+            let roles = if needed == Permission::GroupReader { "reader or admin" } else { "admin" };
+            format!("the role {roles}, or a team that has the group {group}")
+        }
+        (Permission::TopicReader, _) => match topic(param("{topic}"))? {
+            topic if identity.can_read_topic(topic.as_str()) => return Ok(None),
+            topic if topic.is_audit() => "the role reader or admin".to_owned(),
+            topic => format!("the role reader or admin, or a team that uses the topic {topic}"),
+        },
+        (Permission::TopicOwner, role) => {
+            let name = match matched.route {
+                Some(Route::CancelScheduled) => query::<CancelQuery>(uri)?.topic,
+                _ => Some(param("{topic}")),
+            };
+            match name.map(topic).transpose()? {
+                Some(it) if role == Role::Team && permissions.may_publish(&it) => return Ok(None),
+                Some(topic) => format!("the role admin, or a team that publishes to {topic}"),
+                None => "the role admin, or a team that names one of its topics".to_owned(),
+            }
+        }
+    };
+    Err(identity.refusal(&needed))
 }
 
 fn bearer_token(headers: &HeaderMap) -> Result<&[u8], Problem> {
@@ -159,7 +215,6 @@ fn is_local(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue, Method};
-    use tidings_api::routes::Route;
 
     use super::*;
 
@@ -209,37 +264,15 @@ mod tests {
         }
     }
 
-    /// A route that needs no operator must be added here on purpose.
+    /// The router answers HEAD with the handler of GET.
     #[test]
-    fn only_these_routes_are_open_to_credentials_or_to_everybody() {
-        let (mut open, mut public) = (Vec::new(), Vec::new());
-        for route in Route::ALL {
-            let path = route.pattern().replace("{lease}", "1.f.group").replace(['{', '}'], "");
-            let matched = Matched::of(&route.method(), &path);
-            if matched.permission == Permission::Public {
-                public.push(path);
-                continue;
-            }
-            let action = action_of(matched, &path).unwrap();
-            open.extend(action.map(|it| (format!("{} {}", route.method(), route.pattern()), it)));
+    fn methods_outside_the_table_need_an_administrator() {
+        for route in Route::ALL.iter().filter(|it| it.permission() != Permission::Public) {
+            let path = route.pattern().replace(['{', '}'], "");
             for other in [Method::HEAD, Method::PATCH] {
-                assert_eq!(Matched::of(&other, &path).permission, Permission::Operator);
+                assert_eq!(Matched::of(&other, &path).permission, Permission::Admin);
             }
         }
-        let name = || group("group".to_owned()).unwrap();
-        let expected = [
-            ("POST /v1/topics/{topic}/events", Action::Publish(topic("topic".to_owned()).unwrap())),
-            ("POST /v1/groups/{group}/lease", Action::Consume(name(), Vec::new())),
-            ("POST /v1/leases/{lease}", Action::Consume(name(), Vec::new())),
-            ("POST /v1/clients/{client}", Action::Authenticate),
-            ("POST /v1/topics", Action::Authenticate),
-            ("GET /v1/groups/{group}", Action::ShowGroup(name())),
-            ("GET /v1/groups/{group}/state", Action::ShowGroup(name())),
-            ("PUT /v1/topics/{topic}/schemas/{type}", Action::Authenticate),
-            ("GET /v1/openapi.json", Action::Authenticate),
-        ];
-        assert_eq!(open, expected.map(|(route, action)| (route.to_owned(), action)));
-        assert_eq!(public, ["/livez", "/startupz", "/readyz", "/ui", "/ui/", "/ui/file"]);
         assert_eq!(Matched::of(&Method::HEAD, "/livez").permission, Permission::Public);
     }
 

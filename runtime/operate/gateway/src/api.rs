@@ -1,5 +1,6 @@
 //! The handlers of the node's routes, and the state that they share.
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -19,7 +20,9 @@ use tidings_types::share::Share;
 
 use crate::body::{BodyBudget, RequestBody};
 use crate::caller::Caller;
+use crate::conceal::Conceal;
 use crate::event_request::json_problem;
+use crate::identity::Identity;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::live::Live;
 use crate::params::{demand_json, query};
@@ -61,6 +64,12 @@ struct Shared {
     budget: BodyBudget,
     live: Live,
     leases: Leases,
+}
+
+impl fmt::Debug for Api {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Api").finish_non_exhaustive()
+    }
 }
 
 impl Api {
@@ -166,6 +175,10 @@ fn take_param(params: &mut Vec<(String, String)>, name: &str) -> String {
 }
 
 impl<E> Incoming<E> {
+    fn identity(&self) -> Identity {
+        Identity::of(self.http.extensions())
+    }
+
     fn caller(&self) -> Caller {
         Caller::of(self.http.extensions())
     }
@@ -194,4 +207,9 @@ fn json<T: Serialize>(status: StatusCode, value: &T) -> ApiResult<T> {
 
 fn ok<T: Serialize>(value: &T) -> ApiResult<T> {
     json(StatusCode::OK, value)
+}
+
+/// Responds without the data that the caller may not read.
+fn ok_for<T: Serialize + Conceal>(identity: &Identity, value: T) -> ApiResult<T> {
+    ok(&value.shown_to(identity))
 }

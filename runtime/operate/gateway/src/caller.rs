@@ -23,6 +23,8 @@ const PROGRAM_BYTES_MAX: usize = 64;
 pub(crate) enum Caller {
     /// It has the node's token, or the node needs none.
     Operator,
+    /// Its credential has the role `admin`. Like the token, it is bound by no permissions and shares.
+    Admin(Secret),
     /// It has sent this secret, which may be wrong or revoked.
     Service(Secret),
 }
@@ -34,10 +36,6 @@ pub(crate) enum Action {
     Publish(TopicName),
     /// Leases the events of a group: of these topics, and of all topics that the group reads already.
     Consume(GroupName, Vec<TopicName>),
-    /// Reads a group, or the state of one of its keys.
-    ShowGroup(GroupName),
-    /// Only shows a valid credential, as for the description of the API.
-    Authenticate,
 }
 
 impl Caller {
@@ -46,9 +44,18 @@ impl Caller {
         extensions.get().cloned().unwrap_or(Self::Operator)
     }
 
-    pub(crate) const fn secret(&self) -> Option<&Secret> {
+    /// The secret that it has sent, also as an administrator.
+    pub(crate) const fn sent_secret(&self) -> Option<&Secret> {
         match self {
             Self::Operator => None,
+            Self::Admin(secret) | Self::Service(secret) => Some(secret),
+        }
+    }
+
+    /// The secret whose permissions and shares bind it.
+    pub(crate) const fn secret(&self) -> Option<&Secret> {
+        match self {
+            Self::Operator | Self::Admin(_) => None,
             Self::Service(secret) => Some(secret),
         }
     }
@@ -143,7 +150,7 @@ impl Caller {
 
     pub(crate) fn credential(&self) -> Option<&CredentialName> {
         match self {
-            Self::Operator => None,
+            Self::Operator | Self::Admin(_) => None,
             Self::Service(secret) => Some(secret.name()),
         }
     }
@@ -151,8 +158,8 @@ impl Caller {
     /// The name under which operators see the caller: its credential, or else the program in a header such as
     /// `user-agent: catalog tidings-python/0.1.0`.
     pub(crate) fn name<'a>(&'a self, headers: &'a HeaderMap) -> Option<&'a str> {
-        if let Some(credential) = self.credential() {
-            return Some(credential.as_str());
+        if let Some(secret) = self.sent_secret() {
+            return Some(secret.name().as_str());
         }
         let (program, library) = headers.get(header::USER_AGENT)?.to_str().ok()?.split_once(' ')?;
         let is_name = (1..=PROGRAM_BYTES_MAX).contains(&program.len())
@@ -180,9 +187,7 @@ impl Caller {
             }
             Action::Publish(topic) => (!permissions.may_publish(&topic))
                 .then_some(Forbidden::Publish { credential, topic }),
-            Action::Consume(group, _) | Action::ShowGroup(group)
-                if !permissions.may_join(&group) =>
-            {
+            Action::Consume(group, _) if !permissions.may_join(&group) => {
                 Some(Forbidden::Group { credential, group })
             }
             Action::Consume(group, topics) => {
@@ -193,13 +198,12 @@ impl Caller {
                     false => Forbidden::Consume { credential, group: group.to_string(), topic },
                 })
             }
-            Action::ShowGroup(_) | Action::Authenticate => None,
         };
         forbidden.map_or(Ok(()), |it| Err(Problem::new(error_codes::FORBIDDEN, it.to_string())))
     }
 }
 
-fn invalid_secret() -> Problem {
+pub(crate) fn invalid_secret() -> Problem {
     let detail = "the credential does not exist, is revoked, or has another secret";
     Problem::new(error_codes::NO_TOKEN, detail)
 }
@@ -208,7 +212,7 @@ impl Action {
     const fn consumed_group(&self) -> Option<&GroupName> {
         match self {
             Self::Consume(group, _) => Some(group),
-            Self::Publish(_) | Self::ShowGroup(_) | Self::Authenticate => None,
+            Self::Publish(_) => None,
         }
     }
 }

@@ -122,7 +122,8 @@ codes! {
     DEFECT = "T0217" 500 Unknown "internal error"
         "see the node's log; the request may or may not have been carried out";
     FORBIDDEN = "T0218" 403 Never "credential does not allow this"
-        "`tidings credential ls` shows the permissions of each credential; nothing was done";
+        "nothing was done; `tidings credential whoami` shows your role and permissions, and an administrator \
+         changes them with `tidings credential role` and `tidings credential allow`";
 
     // T03: queries and commands to the node.
     NOT_FOUND = "T0301" 404 AfterRefresh "not found"

@@ -21,6 +21,7 @@ use tidings_types::id::NodeId;
 
 use crate::caller::Caller;
 use crate::error_codes;
+use crate::identity::Identity;
 use crate::limits::FORWARDED_BYTES_MAX;
 use crate::problem::Problem;
 
@@ -102,17 +103,20 @@ struct RequestHead {
     content_type: Option<String>,
     /// The secret of the caller's credential, so that the other node can check the actions in the body.
     credential: Option<String>,
+    /// The node that got the request has checked its role. The other node conceals the data in the response.
+    identity: Identity,
 }
 
 impl RequestHead {
     fn new(method: &Method, uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
         let credential = Caller::of(extensions).secret().map(Secret::expose);
+        let identity = Identity::of(extensions);
         let (method, uri) = (method.to_string(), uri.to_string());
-        Self { method, uri, content_type: content_type(headers), credential }
+        Self { method, uri, content_type: content_type(headers), credential, identity }
     }
 
     fn request(self, body: Bytes) -> Option<Request> {
-        let Self { method, uri, content_type, credential } = self;
+        let Self { method, uri, content_type, credential, identity } = self;
         let mut request = Request::builder().method(method.as_str()).uri(uri);
         if let Some(content_type) = content_type {
             request = request.header(header::CONTENT_TYPE, content_type);
@@ -120,7 +124,7 @@ impl RequestHead {
         if let Some(secret) = credential {
             request = request.extension(Caller::Service(secret.parse().ok()?));
         }
-        request.extension(IsForwarded).body(Body::from(body)).ok()
+        request.extension(identity).extension(IsForwarded).body(Body::from(body)).ok()
     }
 }
 
@@ -186,6 +190,7 @@ mod tests {
             uri: "/v1/mail?a=b".to_owned(),
             content_type: Some("application/json".to_owned()),
             credential: None,
+            identity: Identity::default(),
         };
         let response = answer(ours.clone(), join(&head, b"{}")).await;
         let (head, body) = split::<ResponseHead>(response.into()).unwrap();

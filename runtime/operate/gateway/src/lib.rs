@@ -20,6 +20,10 @@ mod payload;
 
 mod event_request;
 
+mod identity;
+
+mod conceal;
+
 mod caller;
 
 mod event_check;
@@ -48,6 +52,8 @@ mod answered_by;
 mod routes;
 
 mod access;
+
+mod audit;
 
 mod user_routes;
 

@@ -3,6 +3,8 @@
 //! A tick is computed once, however many clients read it, and not at all while there are no
 //! clients. A client that reads slowly skips ticks, so nothing is queued. A client that has the
 //! previous tick gets only its [changes](crate::changes).
+//!
+//! A client that may not read all data gets its own copy of each tick, which is made in a turn of its credential.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,13 +13,21 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::channel::Channel;
 use tidings_admin::Admin;
+use tidings_api::OverviewInfo;
+use tidings_node::handle::NodeHandle;
+use tidings_types::credential::Role;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::sleep;
 
+use crate::caller::Caller;
 use crate::changes::changes;
+use crate::conceal::Conceal;
+use crate::identity::Identity;
 use crate::limits::LIVE_VIEWERS_MAX;
 
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The streams that other roles cannot use up.
+const KEPT_FOR_ADMINS: usize = LIVE_VIEWERS_MAX / 8;
 
 /// Cheap to clone.
 #[derive(Clone, Debug)]
@@ -29,7 +39,7 @@ pub(crate) struct Live {
 struct Shared {
     admin: Arc<Admin>,
     /// The newest tick, while there are viewers.
-    tick: watch::Sender<Option<Tick>>,
+    tick: watch::Sender<Option<(Tick, Arc<OverviewInfo>)>>,
     phase: Mutex<Phase>,
     closed: Notify,
     free: Arc<Semaphore>,
@@ -41,6 +51,14 @@ struct Tick {
     number: u64,
     whole: Bytes,
     changes: Bytes,
+}
+
+/// One client of the stream.
+struct Viewer {
+    node: NodeHandle,
+    caller: Caller,
+    identity: Identity,
+    _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +81,11 @@ impl Live {
 
     /// The body of a response that ends with the client or the node. `None` if there are too many
     /// viewers.
-    pub(crate) fn stream(&self) -> Option<Body> {
+    pub(crate) fn stream(&self, caller: Caller, identity: Identity) -> Option<Body> {
+        if identity.role() != Role::Admin && self.shared.free.available_permits() <= KEPT_FOR_ADMINS
+        {
+            return None;
+        }
         let permit = Arc::clone(&self.shared.free).try_acquire_owned().ok()?;
         let mut phase = self.shared.phase();
         let mut ticks = self.shared.tick.subscribe();
@@ -79,7 +101,9 @@ impl Live {
         }
         drop(phase);
         let (sender, body) = Channel::new(1);
-        self.shared.admin.node().core().spawn(forward(ticks, sender, permit));
+        let node = self.shared.admin.node();
+        let viewer = Viewer { node: node.clone(), caller, identity, _permit: permit };
+        node.core().spawn(viewer.forward(ticks, sender));
         Some(Body::new(body))
     }
 
@@ -111,17 +135,12 @@ async fn send_ticks(shared: Arc<Shared>) {
     loop {
         // An error means that the node is stopping or overloaded. Viewers then see no new tick.
         if let Ok(overview) = shared.admin.overview().await {
-            let json = serde_json::to_string(&overview).expect("what a node shows is always JSON");
-            let tick = Tick {
-                number,
-                whole: format!("event: tick\ndata: {json}\n\n").into(),
-                changes: format!("event: changes\ndata: {}\n\n", changes(&previous, &json)).into(),
-            };
-            (number, previous) = (number + 1, json);
+            let tick = Tick::new(number, &overview, &mut previous);
+            number += 1;
             // The lock is held meanwhile, so that nothing follows the end of the stream.
             let phase = shared.phase();
             if *phase == Phase::Ticking {
-                shared.tick.send_replace(Some(tick));
+                shared.tick.send_replace(Some((tick, Arc::new(overview))));
             }
         }
         sleep(TICK_INTERVAL).await;
@@ -138,41 +157,62 @@ async fn send_ticks(shared: Arc<Shared>) {
     }
 }
 
-/// Sends each tick that the client is ready for. `None` ends the stream.
-async fn forward(
-    mut ticks: watch::Receiver<Option<Tick>>,
-    mut sender: http_body_util::channel::Sender<Bytes, axum::Error>,
-    _permit: OwnedSemaphorePermit,
-) {
-    let mut next = None;
-    while ticks.changed().await.is_ok() {
-        let Some(tick) = ticks.borrow_and_update().clone() else { return };
-        let event = if next == Some(tick.number) { tick.changes } else { tick.whole };
-        next = Some(tick.number + 1);
-        if sender.send_data(event).await.is_err() {
-            return;
+impl Tick {
+    /// `previous` is the JSON of the last tick, and is replaced.
+    fn new(number: u64, overview: &OverviewInfo, previous: &mut String) -> Self {
+        let json = serde_json::to_string(overview).expect("what a node shows is always JSON");
+        let whole = format!("event: tick\ndata: {json}\n\n").into();
+        let changes = format!("event: changes\ndata: {}\n\n", changes(previous, &json)).into();
+        *previous = json;
+        Self { number, whole, changes }
+    }
+
+    /// The form for a client that expects the tick `next`, which is advanced.
+    fn into_event(self, next: &mut Option<u64>) -> Bytes {
+        if next.replace(self.number + 1) == Some(self.number) { self.changes } else { self.whole }
+    }
+}
+
+impl Viewer {
+    /// Sends each tick that the client is ready for. `None` ends the stream, and so does a change of the credential.
+    async fn forward(
+        self,
+        mut ticks: watch::Receiver<Option<(Tick, Arc<OverviewInfo>)>>,
+        mut sender: http_body_util::channel::Sender<Bytes, axum::Error>,
+    ) {
+        let (mut next, mut previous, identity) = (None, String::new(), &self.identity);
+        while ticks.changed().await.is_ok() && self.has_same_permissions() {
+            let Some((mut tick, overview)) = ticks.borrow_and_update().clone() else { return };
+            if !identity.can_read_all() {
+                let conceal = || {
+                    let shown = OverviewInfo::clone(&overview).shown_to(identity);
+                    Tick::new(tick.number, &shown, &mut previous)
+                };
+                tick = self.node.turns().run(identity.name.as_ref(), conceal).await;
+            }
+            drop(overview);
+            if sender.send_data(tick.into_event(&mut next)).await.is_err() {
+                return;
+            }
         }
+    }
+
+    fn has_same_permissions(&self) -> bool {
+        let Some(secret) = self.caller.sent_secret() else { return true };
+        self.node.authenticate(secret).is_some_and(|it| it.permissions == self.identity.permissions)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt;
-
     use super::*;
 
-    #[tokio::test]
-    async fn a_viewer_gets_changes_only_if_it_has_the_previous_tick() {
-        let ((ticks, receiver), (sender, mut body)) = (watch::channel(None), Channel::new(1));
-        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        tokio::runtime::Handle::current().spawn(forward(receiver, sender, permit));
+    #[test]
+    fn a_viewer_gets_changes_only_if_it_has_the_previous_tick() {
+        let mut next = None;
         for (number, expected) in [(1, "whole"), (2, "changes"), (4, "whole"), (5, "changes")] {
-            ticks.send_replace(Some(Tick {
-                number,
-                whole: "whole".into(),
-                changes: "changes".into(),
-            }));
-            assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), expected);
+            let tick = Tick { number, whole: "whole".into(), changes: "changes".into() };
+            assert_eq!(tick.into_event(&mut next), expected);
         }
     }
 }

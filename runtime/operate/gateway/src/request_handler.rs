@@ -20,15 +20,14 @@ use hyper_util::service::TowerToHyperService;
 use tidings_admin::Admin;
 use tidings_api::routes::Route;
 use tidings_node::handle::NodeHandle;
-use tidings_node::http_consumers::Leases;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
+use crate::audit;
 use crate::connections::Connection;
 use crate::error_codes;
 use crate::forward;
 use crate::instance;
-use crate::live::Live;
 use crate::problem::Problem;
 use crate::routes::{Matched, is_reserved, router};
 use crate::ui;
@@ -67,8 +66,7 @@ pub(crate) struct RequestHandler {
 struct NodeApi {
     cluster: HeaderValue,
     access: AccessControl,
-    live: Live,
-    leases: Leases,
+    handlers: Api,
     admin: Arc<Admin>,
 }
 
@@ -81,16 +79,17 @@ impl NodeApi {
         connection: &Connection,
     ) -> Result<(), Problem> {
         let caller = self.access.check(matched.permission, &head.headers)?;
-        authorize(&caller, matched, head.uri.path(), self.admin.node()).await?;
+        let (caller, identity) = authorize(caller, matched, &head.uri, self.admin.node()).await?;
         if head.headers.get(CLUSTER).is_some_and(|meant| *meant != self.cluster) {
             let cluster = self.admin.node().cluster_id();
             let detail = format!("the header {CLUSTER} names another cluster than {cluster}");
             return Err(Problem::new(error_codes::OTHER_HISTORY, detail));
         }
-        if let Some(secret) = caller.secret() {
+        if let Some(secret) = caller.sent_secret() {
             connection.assign_to(secret, self.admin.node().shares())?;
         }
         head.extensions.insert(caller);
+        head.extensions.insert(identity);
         Ok(())
     }
 }
@@ -98,9 +97,9 @@ impl NodeApi {
 impl RequestHandler {
     pub(crate) fn new(access: AccessControl, admin: Arc<Admin>, users: Router) -> Self {
         let api = Api::new(Arc::clone(&admin));
-        let (live, node) = (api.live().clone(), admin.node().clone());
+        let node = admin.node().clone();
         let cluster = node.cluster_id().try_into().expect("an id has only hexadecimal digits");
-        let parts = NodeApi { cluster, access, live, leases: api.leases().clone(), admin };
+        let parts = NodeApi { cluster, access, handlers: api.clone(), admin };
         Self { api: Some(parts), ..Self::with(router(api), &node, users) }
     }
 
@@ -121,7 +120,7 @@ impl RequestHandler {
     /// Waits until the consumers of a draining node have reported on all their events.
     pub(crate) async fn wait_for_reports(&self) {
         if let Some(api) = &self.api {
-            api.leases.drained().await;
+            api.handlers.leases().drained().await;
         }
     }
 
@@ -135,7 +134,19 @@ impl RequestHandler {
 
     /// Ends responses that would never end by themselves.
     pub(crate) fn close_streams(&self) {
-        self.api.iter().for_each(|api| api.live.close());
+        self.api.iter().for_each(|api| api.handlers.live().close());
+    }
+
+    /// Answers a request to the node's own routes, and records it if it is a change.
+    async fn answer_admitted(&self, matched: Matched, request: Request) -> Response {
+        let answer = |request| answer_ours(&self.ours, request);
+        match self.api.as_ref().zip(matched.route.filter(|&it| audit::is_change(it, &request))) {
+            // Boxed, because most requests are no changes, and their futures should stay small.
+            Some((api, route)) => Box::pin(audit::recorded(&api.handlers, route, request, answer))
+                .await
+                .into_response(),
+            None => answer(request).await,
+        }
     }
 
     /// Always gives a response. On a connection without a permit, only monitoring is served.
@@ -173,7 +184,7 @@ impl RequestHandler {
                     "the node has no free connection or file descriptor for another client";
                 Problem::new(error_codes::TOO_MANY_REQUESTS, detail).into_response()
             }
-            Ok(()) if is_ours => answer_ours(&self.ours, request).await,
+            Ok(()) if is_ours => self.answer_admitted(matched, request).await,
             Ok(()) => self.users.answer(request).await,
         };
         if let Some(api) = api.filter(|_| !is_refused) {

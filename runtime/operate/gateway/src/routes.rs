@@ -101,6 +101,7 @@ handlers! {
     SetSchedule: UpToDateNode, schedules::set;
     RemoveSchedule: Leader, schedules::remove;
     RunSchedule: UpToDateNode, schedules::run;
+    ShowCaller: AnyNode, credentials::caller;
     ListCredentials: UpToDateNode, credentials::list;
     CreateCredential: UpToDateNode, credentials::create;
     ShowCredential: UpToDateNode, credentials::show;
@@ -165,7 +166,7 @@ pub(crate) fn is_reserved(path: &str) -> bool {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Matched {
     /// `None` for an unknown path or method.
-    route: Option<Route>,
+    pub(crate) route: Option<Route>,
     /// It is also the label in metrics, because paths would make unbounded labels.
     pub(crate) pattern: &'static str,
     pub(crate) permission: Permission,
@@ -182,9 +183,15 @@ impl Matched {
             // Neither `HEAD /livez` nor a missing file of the dashboard needs a token.
             (None, Some(Permission::Public)) => Permission::Public,
             (None, _) if path.starts_with(Route::Dashboard.pattern()) => Permission::Public,
-            (None, _) => Permission::Operator,
+            (None, _) => Permission::Admin,
         };
         Self { route, pattern: first.map_or(NONE, Route::pattern), permission }
+    }
+
+    /// Whether it only looks at the cluster, and is answered also without a leader.
+    pub(crate) fn is_monitoring(self) -> bool {
+        self.route
+            .is_some_and(|it| it.method() == Method::GET && handler_of(it).0 == AnsweredBy::AnyNode)
     }
 
     /// The segment of the path for a parameter such as `{group}`. It is empty, and so no name, if there is none.

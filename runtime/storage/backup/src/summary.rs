@@ -11,9 +11,9 @@ pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     pub topics: u64,
-    /// The retained events of all topics.
+    /// The retained events of all topics but the audit topic.
     pub events: u64,
-    /// Their size in bytes.
+    /// The size of all events in bytes.
     pub bytes: u64,
     /// The groups whose positions a new cluster keeps.
     pub groups: u64,
@@ -28,9 +28,11 @@ impl Summary {
     pub(crate) fn of(state: &StateMachine) -> Self {
         let (broadcast, groups): (Vec<_>, Vec<_>) =
             state.groups().partition(|it| it.name.owner().is_some());
+        // As in the status, the audit topic is not counted among the topics of the application.
+        let topics = || state.topics().filter(|topic| !topic.name.is_audit());
         Self {
-            topics: state.topics().count() as u64,
-            events: state.topics().map(|topic| topic.n_events).sum(),
+            topics: topics().count() as u64,
+            events: topics().map(|topic| topic.n_events).sum(),
             bytes: state.topics().map(|topic| topic.n_bytes).sum(),
             groups: groups.len() as u64,
             broadcast_groups: broadcast.len() as u64,

@@ -83,6 +83,8 @@ fn need_of(command: &Command) -> Need {
             Need::Delivery
         }
         Command::Checkpoint
+        | Command::CreateAuditTopic
+        | Command::AppendAudit { .. }
         | Command::Trim { .. }
         | Command::Purge { .. }
         | Command::SetRetention { .. }

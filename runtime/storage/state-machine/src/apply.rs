@@ -3,6 +3,8 @@
 //! A published batch gets its offsets once, however often it is sent, and a duplicate gets none. An
 //! outcome settles its event or counts a failed attempt. [`command`] has the administrative commands.
 
+mod audit;
+
 mod command;
 
 mod cron;

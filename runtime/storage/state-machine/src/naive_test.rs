@@ -570,6 +570,9 @@ impl Model {
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
             Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
+            Command::CreateAuditTopic | Command::AppendAudit { .. } => {
+                unreachable!("the tests of the gateway cover the audit topic")
+            }
             Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")

@@ -18,7 +18,7 @@ fn permissions(name: &str, n_groups: usize) -> Permissions {
     let publish = BTreeSet::from(["a*".parse().unwrap()]);
     let group = |name| (GroupName::new(name).unwrap(), publish.clone());
     let consume = names(name, n_groups).into_iter().map(group).collect();
-    Permissions { consume, publish, publish_rate: None }
+    Permissions { consume, publish, ..Permissions::default() }
 }
 
 fn change(state: &mut StateMachine, name: &str, change: CredentialChange) {

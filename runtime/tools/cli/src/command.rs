@@ -11,6 +11,8 @@ mod backup_text;
 
 mod new_directory;
 
+mod audit;
+
 mod backup;
 
 mod bridge;
@@ -191,9 +193,11 @@ pub(crate) enum Command {
     /// Service instances, which run services and store no events: list
     #[command(subcommand, visible_alias = "i")]
     Instance(instance::Command),
-    /// Credentials of services: create, list, allow, deny, rotate, revoke
+    /// Credentials and roles: create, list, allow, deny, rotate, revoke
     #[command(subcommand)]
     Credential(credential::Command),
+    /// Show who has changed what
+    Audit(audit::Args),
     /// The outbox and the inbox in PostgreSQL: print their SQL
     #[cfg(feature = "postgres")]
     #[command(subcommand)]
@@ -261,6 +265,7 @@ impl Command {
             Self::Detached(args) => detached::run(args),
             Self::Attached(args) => detached::run_attached(args),
             Self::Publish(args) => wait_for(publish::run(context, args)),
+            Self::Audit(args) => wait_for(audit::run(context, args)),
             Self::Tail(args) => wait_for(tail::run(context, args)),
             Self::Consume(args) => wait_for(consume::run(context, args)),
             Self::Event(args) => wait_for(event::run(context, args)),

@@ -9,7 +9,7 @@ const SECTIONS: [(&str, &[&str]); 8] = [
     ("Manage topics", &["topic", "erase", "schema", "asyncapi"]),
     ("Connect other systems", &["bridge", "webhook", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),
-    ("Operate a cluster", &["node", "certs", "config", "backup", "restore"]),
+    ("Operate a cluster", &["node", "audit", "certs", "config", "backup", "restore"]),
     ("Run a cluster on this machine", &["up", "down", "ps", "logs", "scale", "restart"]),
     ("Test failures and speed", &["kill", "pause", "revive", "verify", "bench"]),
 ];

@@ -30,7 +30,7 @@ pub struct Global {
     /// Which cell of `tidings up --cells` the command is for
     #[arg(long, global = true, value_name = "NUMBER")]
     cell: Option<u16>,
-    /// File with the access token, which client commands send and a node requires
+    /// File with the token that a node requires; client commands also take the secret of a credential
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Timeout of one request

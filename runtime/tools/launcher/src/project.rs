@@ -480,7 +480,7 @@ impl ProjectService {
             arguments: arguments.to_vec(),
             work_dir: dir.to_owned(),
             n_instances: instances.unwrap_or(1),
-            permissions: Permissions { consume, publish, publish_rate },
+            permissions: Permissions { consume, publish, publish_rate, ..Permissions::default() },
             env,
             first_port: port.filter(|port| *port != 0),
             has_data_dir: data_dir,

@@ -298,6 +298,13 @@ pub enum Command {
         /// A random number. Other cells tell the events of a newly shared topic from all other events by it.
         seed: u64,
     },
+    /// Creates the [audit topic](crate::name::AUDIT_TOPIC) if it does not exist.
+    CreateAuditTopic,
+    /// Appends events to the audit topic, which nothing else can do.
+    AppendAudit {
+        /// A records section. It must be the last field: the log reads it from the end of the command.
+        records: Bytes,
+    },
 }
 
 /// A change to one credential. The order is persisted.

@@ -322,6 +322,8 @@ fn command() -> impl Strategy<Value = Command> {
         instances().boxed(),
         schemas().boxed(),
         Just(Command::Checkpoint).boxed(),
+        Just(Command::CreateAuditTopic).boxed(),
+        any::<Vec<u8>>().prop_map(|it| Command::AppendAudit { records: it.into() }).boxed(),
     ])
 }
 
@@ -414,6 +416,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::ShrinkTopics(_) => 43,
         Command::ReportWipes { .. } => 44,
         Command::JoinCells { .. } => 45,
+        Command::CreateAuditTopic => 46,
+        Command::AppendAudit { .. } => 47,
     }
 }
 

@@ -41,7 +41,7 @@ impl Cluster {
         let permissions = Permissions {
             consume: [(GroupName::new("billing").unwrap(), orders())].into(),
             publish: orders(),
-            publish_rate: None,
+            ..Permissions::default()
         };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
@@ -220,6 +220,8 @@ fn an_instance_runs_only_its_own_commands() {
             keeps_state: false,
         },
         Command::SetPaused { group: OWN, is_paused: true },
+        Command::CreateAuditTopic,
+        Command::AppendAudit { records: Vec::new().into() },
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
         Command::RetractCrash { events: Vec::new() },

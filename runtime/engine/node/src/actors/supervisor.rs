@@ -272,7 +272,7 @@ impl SupervisorActor {
         if std::mem::take(&mut state.must_restart) {
             joined.supervision.restart_all(&mut actions);
             info!(group = %state.name, "service restarted by an operator");
-            let message = format!("{} was restarted by an operator", state.name);
+            let message = format!("{} was restarted", state.name);
             self.note_incident(state, IncidentKind::ServiceRestarted, message);
         }
         self.run_actions(myself, state, actions).await;

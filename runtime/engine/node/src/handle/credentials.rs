@@ -1,6 +1,9 @@
 //! The shares of the credentials that call this node over HTTP, and the end of these credentials.
 
+use std::sync::Arc;
+
 use tidings_link::instances::Secret;
+use tidings_types::credential::Credential;
 use tidings_types::layout::command::Command;
 use tidings_types::name::CredentialName;
 
@@ -18,6 +21,11 @@ impl NodeHandle {
     /// The queue for work whose cost a caller controls.
     pub fn turns(&self) -> &Turns {
         &self.shared.turns
+    }
+
+    /// The credential of a secret that is valid as far as this node knows. Does not wait.
+    pub fn authenticate(&self, secret: &Secret) -> Option<Arc<Credential>> {
+        self.shared.credentials.authenticate(secret, self.wall_ms())
     }
 
     /// Resolves once this node knows that a secret is revoked, or has expired after a rotation.

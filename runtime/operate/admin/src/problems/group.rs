@@ -85,7 +85,8 @@ impl GroupProblems<'_> {
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
             (_, Some("operator")) => {
-                let detail = format!("Paused by an operator. {pending}");
+                let detail =
+                    format!("Paused by an operator, whom `tidings audit` names. {pending}");
                 (self.problem(2, "paused", paused, detail), "group resume")
             }
             (_, Some(_)) => (

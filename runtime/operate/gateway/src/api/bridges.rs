@@ -3,8 +3,8 @@
 use tidings_api::BridgeInfo;
 use tidings_api::routes::ListBridges;
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok_for};
 
-pub(crate) async fn list(api: Api, _: Call<ListBridges>) -> ApiResult<Vec<BridgeInfo>> {
-    ok(&api.admin().bridges().await?)
+pub(crate) async fn list(api: Api, call: Call<ListBridges>) -> ApiResult<Vec<BridgeInfo>> {
+    ok_for(&call.request.identity(), api.admin().bridges().await?)
 }

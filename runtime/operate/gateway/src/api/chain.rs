@@ -5,7 +5,7 @@ use tidings_api::ChainInfo;
 use tidings_api::routes::ShowChain;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok_for};
 use crate::error_codes;
 use crate::params::topic;
 use crate::problem::Problem;
@@ -27,5 +27,5 @@ pub(crate) async fn show(api: Api, call: Call<ShowChain>) -> ApiResult<ChainInfo
             return Err(Problem::new(error_codes::BAD_QUERY, detail));
         }
     };
-    ok(&api.admin().chain(&of).await?)
+    ok_for(&call.request.identity(), api.admin().chain(&of).await?)
 }

@@ -13,14 +13,16 @@ use tidings_api::{
 };
 use tidings_types::id::NodeId;
 
-use crate::api::{Api, ApiResult, Call, json, ok, untyped};
+use crate::api::{Api, ApiResult, Call, json, ok, ok_for, untyped};
 use crate::error_codes;
 use crate::limits::LIVE_VIEWERS_MAX;
 use crate::problem::Problem;
 
-pub(crate) async fn live(api: Api, _: Call<Watch>) -> ApiResult {
-    let Some(body) = api.live().stream() else {
-        let detail = format!("{LIVE_VIEWERS_MAX} clients are already watching this node");
+pub(crate) async fn live(api: Api, call: Call<Watch>) -> ApiResult {
+    let Some(body) = api.live().stream(call.request.caller(), call.request.identity()) else {
+        let detail = format!(
+            "too many clients are watching this node, which serves at most {LIVE_VIEWERS_MAX}"
+        );
         return Err(Problem::new(error_codes::TOO_MANY_REQUESTS, detail));
     };
     let headers = [
@@ -32,8 +34,8 @@ pub(crate) async fn live(api: Api, _: Call<Watch>) -> ApiResult {
     untyped((headers, body))
 }
 
-pub(crate) async fn nodes(api: Api, _: Call<ListNodes>) -> ApiResult<Vec<NodeInfo>> {
-    ok(&api.admin().nodes().await?)
+pub(crate) async fn nodes(api: Api, call: Call<ListNodes>) -> ApiResult<Vec<NodeInfo>> {
+    ok_for(&call.request.identity(), api.admin().nodes().await?)
 }
 
 pub(crate) async fn drain(api: Api, call: Call<DrainNode>) -> ApiResult<NodeChangeInfo> {
@@ -66,16 +68,16 @@ pub(crate) async fn continue_without(
     })
 }
 
-pub(crate) async fn instances(api: Api, _: Call<ListInstances>) -> ApiResult<Vec<InstanceInfo>> {
-    ok(&api.admin().instances().await?)
+pub(crate) async fn instances(api: Api, call: Call<ListInstances>) -> ApiResult<Vec<InstanceInfo>> {
+    ok_for(&call.request.identity(), api.admin().instances().await?)
 }
 
 pub(crate) async fn history(api: Api, _: Call<ShowHistory>) -> ApiResult<HistoryInfo> {
     ok(&api.admin().history())
 }
 
-pub(crate) async fn incidents(api: Api, _: Call<ListIncidents>) -> ApiResult<Vec<IncidentInfo>> {
-    ok(&api.admin().incidents().await)
+pub(crate) async fn incidents(api: Api, call: Call<ListIncidents>) -> ApiResult<Vec<IncidentInfo>> {
+    ok_for(&call.request.identity(), api.admin().incidents().await)
 }
 
 /// At least one node. A node that is named twice counts once.

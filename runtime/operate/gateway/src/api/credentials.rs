@@ -5,13 +5,21 @@ use std::time::Duration;
 use axum::http::{StatusCode, header};
 use tidings_api::routes::{
     CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
-    ShowCredential,
+    ShowCaller, ShowCredential,
 };
-use tidings_api::{CredentialInfo, IssuedCredential, NewCredential, NewPermissions, RotateRequest};
+use tidings_api::{
+    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, NewPermissions, RotateRequest,
+};
 use tidings_types::credential::Permissions;
 
 use crate::api::{Api, ApiResult, Call, json, ok, untyped};
+use crate::identity::Identity;
 use crate::params::credential;
+
+pub(crate) async fn caller(_: Api, call: Call<ShowCaller>) -> ApiResult<CallerInfo> {
+    let Identity { name, permissions } = call.request.identity();
+    ok(&CallerInfo { name: name.map(String::from), permissions })
+}
 
 pub(crate) async fn list(api: Api, _: Call<ListCredentials>) -> ApiResult<Vec<CredentialInfo>> {
     ok(&api.admin().credentials().await?)
@@ -22,11 +30,11 @@ pub(crate) async fn show(api: Api, call: Call<ShowCredential>) -> ApiResult<Cred
 }
 
 pub(crate) async fn create(api: Api, call: Call<CreateCredential>) -> ApiResult<IssuedCredential> {
-    let NewCredential { name, consume, publish, publish_rate } =
+    let NewCredential { name, consume, publish, publish_rate, role } =
         api.read_json(call.request).await?;
     let created = api
         .admin()
-        .create_credential(&name, Permissions { consume, publish, publish_rate })
+        .create_credential(&name, Permissions { consume, publish, publish_rate, role })
         .await?;
     with_secret(StatusCode::CREATED, &created)
 }
@@ -35,9 +43,12 @@ pub(crate) async fn set_permissions(
     api: Api,
     call: Call<SetPermissions>,
 ) -> ApiResult<CredentialInfo> {
-    let (name, NewPermissions { consume, publish, publish_rate }) =
+    let (name, NewPermissions { consume, publish, publish_rate, role }) =
         (credential(call.path.name)?, api.read_json(call.request).await?);
-    ok(&api.admin().set_permissions(&name, Permissions { consume, publish, publish_rate }).await?)
+    ok(&api
+        .admin()
+        .set_permissions(&name, Permissions { consume, publish, publish_rate, role })
+        .await?)
 }
 
 pub(crate) async fn rotate(api: Api, call: Call<RotateCredential>) -> ApiResult<IssuedCredential> {

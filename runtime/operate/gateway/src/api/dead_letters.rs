@@ -15,8 +15,9 @@ use tidings_api::{
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::api::{Api, ApiResult, Call, Incoming, ok};
+use crate::api::{Api, ApiResult, Call, Incoming, ok, ok_for};
 use crate::error_codes::{self, ErrorCode};
+use crate::identity::Identity;
 use crate::limits::BODY_BYTES_MAX;
 use crate::limits::{DEAD_LETTERS_MAX, PAGE_BYTES_MAX};
 use crate::page::append;
@@ -27,7 +28,7 @@ use crate::time_spec::TimeSpec;
 
 pub(crate) async fn list(api: Api, call: Call<ListDeadLetters>) -> ApiResult<DeadLetterList> {
     let name = call.query.group.clone().map(group).transpose()?;
-    list_page(&api, name, call.query).await
+    list_page(&api, &call.request.identity(), name, call.query).await
 }
 
 pub(crate) async fn list_of(
@@ -41,15 +42,21 @@ pub(crate) async fn list_of(
             "`group` is not allowed here: the path names the group",
         ));
     }
-    list_page(&api, Some(name), call.query).await
+    list_page(&api, &call.request.identity(), Some(name), call.query).await
 }
 
 async fn list_page(
     api: &Api,
+    identity: &Identity,
     name: Option<GroupName>,
     query: DeadLetterQuery,
 ) -> ApiResult<DeadLetterList> {
     let DeadLetterQuery { topic, kind, reason, error, since, until, after, limit, .. } = query;
+    // Otherwise a caller could guess a hidden text piece by piece.
+    if error.is_some() && !identity.can_read_group(name.as_ref().map_or("", GroupName::as_str)) {
+        let needed = "the role reader or admin, or a group of the credential, because it searches error texts";
+        return Err(identity.refusal(needed));
+    }
     let after = after.as_deref().map(parse_after).transpose()?;
     if after.is_some() && name.is_none() {
         return Err(Problem::new(
@@ -62,7 +69,7 @@ async fn list_page(
     let filter = parse_filter(conditions, error_codes::BAD_QUERY, |time| time.past_ms(now_ms))?;
     let n_max = limit.unwrap_or(DEAD_LETTERS_MAX).clamp(1, DEAD_LETTERS_MAX);
     let list = bounded(api.admin().find_dead_letters(name.as_ref(), filter, after, n_max).await?);
-    ok(&DeadLetterList { next: list.next.filter(|_| name.is_some()), ..list })
+    ok_for(identity, DeadLetterList { next: list.next.filter(|_| name.is_some()), ..list })
 }
 
 fn parse_filter(
@@ -103,7 +110,7 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
 pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<DeadLetterInfo> {
     let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
     let at = position(&call.path.offset)?;
-    ok(&api.admin().dead_letter(&name, &of, at).await?)
+    ok_for(&call.request.identity(), api.admin().dead_letter(&name, &of, at).await?)
 }
 
 pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {

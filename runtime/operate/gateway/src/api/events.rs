@@ -11,7 +11,7 @@ use tidings_api::{DeliveryHistoryInfo, EventInfo, EventPage, PageQuery};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, Call, ok, untyped};
+use crate::api::{Api, ApiResult, Call, ok, ok_for, untyped};
 use crate::error_codes;
 use crate::limits::{PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX, READ_BYTES_AIM, READ_EVENTS_FIRST};
 use crate::page::Page;
@@ -97,11 +97,14 @@ fn next_step(n_events: usize, n_bytes: usize) -> usize {
 pub(crate) async fn history(api: Api, call: Call<ShowEvent>) -> ApiResult<DeliveryHistoryInfo> {
     let (admin, id, with_related) = (api.admin(), call.path.id, call.query.related.unwrap_or(true));
     let Some(name) = field(error_codes::BAD_QUERY, "topic", call.query.topic)? else {
-        return ok(&admin.delivery_history(&id, with_related).await?);
+        return ok_for(&call.request.identity(), admin.delivery_history(&id, with_related).await?);
     };
-    ok(&admin
-        .delivery_history_at(&name, admin.find_offset(&name, &id).await?, with_related)
-        .await?)
+    ok_for(
+        &call.request.identity(),
+        admin
+            .delivery_history_at(&name, admin.find_offset(&name, &id).await?, with_related)
+            .await?,
+    )
 }
 
 pub(crate) async fn history_at(
@@ -111,7 +114,10 @@ pub(crate) async fn history_at(
     let bad = |_| Problem::new(error_codes::BAD_PATH, "the offset is not a non-negative integer");
     let offset = call.path.offset.parse().map_err(bad)?;
     let (name, with_related) = (topic(call.path.topic)?, call.query.related.unwrap_or(true));
-    ok(&api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?)
+    ok_for(
+        &call.request.identity(),
+        api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?,
+    )
 }
 
 #[cfg(test)]

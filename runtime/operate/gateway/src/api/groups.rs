@@ -15,19 +15,20 @@ use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{event_positions, wrong_shape};
 use crate::api::topics::parse_bytes;
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok, ok_for};
+use crate::conceal::hide;
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
 use crate::params::{field, group, topic};
 use crate::problem::Problem;
 use crate::time_spec::TimeSpec;
 
-pub(crate) async fn list(api: Api, _: Call<ListGroups>) -> ApiResult<Vec<GroupInfo>> {
-    ok(&api.admin().groups().await?)
+pub(crate) async fn list(api: Api, call: Call<ListGroups>) -> ApiResult<Vec<GroupInfo>> {
+    ok_for(&call.request.identity(), api.admin().groups().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowGroup>) -> ApiResult<GroupInfo> {
-    ok(&api.admin().group(&group(call.path.group)?).await?)
+    ok_for(&call.request.identity(), api.admin().group(&group(call.path.group)?).await?)
 }
 
 pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<GroupInfo> {
@@ -105,16 +106,20 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
 }
 
 pub(crate) async fn dead_letter(api: Api, call: Call<AddDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let name = group(call.path.group)?;
+    let (name, identity) = (group(call.path.group)?, call.request.identity());
     let DeadLetterRequest { topic, partition, offset, reason } =
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let position = EventPosition::new(partition, offset);
-    ok(&api.admin().add_dead_letter(&name, &topic, position, &reason).await?)
+    ok_for(&identity, api.admin().add_dead_letter(&name, &topic, position, &reason).await?)
 }
 
 pub(crate) async fn retrying(api: Api, call: Call<ListRetrying>) -> ApiResult<RetryingList> {
-    let (events, n_all) = api.admin().retrying(&group(call.path.group)?, DEAD_LETTERS_MAX).await?;
+    let name = group(call.path.group)?;
+    let (mut events, n_all) = api.admin().retrying(&name, DEAD_LETTERS_MAX).await?;
+    if !call.request.identity().can_read_group(name.as_str()) {
+        hide(events.iter_mut().map(|event| &mut event.message));
+    }
     let more = n_all - events.len();
     ok(&RetryingList { events, more })
 }

@@ -6,7 +6,7 @@ use tidings_api::routes::{ExplainCode, Metrics, Readyz, ShowStatus};
 use tidings_api::{CheckInfo, Endpoint, ErrorCodeInfo, ReadinessInfo, ReadyQuery, StatusInfo};
 use tidings_node::handle::NodeHandle;
 
-use crate::api::{Api, ApiResult, Call, json, ok, untyped};
+use crate::api::{Api, ApiResult, Call, json, ok, ok_for, untyped};
 use crate::error_codes;
 use crate::limits::SCRAPE_TIMEOUT;
 use crate::problem::Problem;
@@ -56,8 +56,8 @@ pub(crate) fn metrics_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, HeaderValue::from_static(OPEN_METRICS))], text).into_response()
 }
 
-pub(crate) async fn status(api: Api, _: Call<ShowStatus>) -> ApiResult<StatusInfo> {
-    ok(&api.admin().status().await?)
+pub(crate) async fn status(api: Api, call: Call<ShowStatus>) -> ApiResult<StatusInfo> {
+    ok_for(&call.request.identity(), api.admin().status().await?)
 }
 
 pub(crate) async fn problem(_: Api, call: Call<ExplainCode>) -> ApiResult<ErrorCodeInfo> {

@@ -4,7 +4,7 @@ use tidings_admin::error::FindError;
 use tidings_api::routes::{CancelScheduled, ListScheduled};
 use tidings_api::{CancelInfo, ScheduledList};
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::error_codes;
 use crate::params::topic;
 use crate::problem::Problem;
@@ -21,7 +21,7 @@ pub(crate) async fn list(api: Api, call: Call<ListScheduled>) -> ApiResult<Sched
     let name = call.query.topic.map(topic).transpose()?;
     let (events, n_all) = api.admin().scheduled(name.as_ref(), limit).await?;
     let more = n_all - events.len() as u64;
-    ok(&ScheduledList { events, more })
+    ok_for(&call.request.identity(), ScheduledList { events, more })
 }
 
 pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<CancelInfo> {

@@ -7,18 +7,18 @@ use tidings_types::cron::{Definition, ScheduleRefused, TickData, TickEvent, Timi
 use tidings_types::event::NewEvent;
 use tidings_types::name::{ScheduleName, TopicName};
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::consumer::wrong;
 use crate::error_codes;
 use crate::event_check::check_events;
 use crate::params::{field, schedule};
 
-pub(crate) async fn list(api: Api, _: Call<ListSchedules>) -> ApiResult<Vec<ScheduleInfo>> {
-    ok(&api.admin().schedules().await?)
+pub(crate) async fn list(api: Api, call: Call<ListSchedules>) -> ApiResult<Vec<ScheduleInfo>> {
+    ok_for(&call.request.identity(), api.admin().schedules().await?)
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowSchedule>) -> ApiResult<ScheduleInfo> {
-    ok(&api.admin().schedule(&schedule(call.path.name)?).await?)
+    ok_for(&call.request.identity(), api.admin().schedule(&schedule(call.path.name)?).await?)
 }
 
 pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<ScheduleInfo> {

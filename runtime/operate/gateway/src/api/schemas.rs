@@ -48,7 +48,7 @@ pub(crate) async fn register(api: Api, call: Call<RegisterSchema>) -> ApiResult<
         (None, Caller::Service(secret)) => {
             (SchemaOwner::Publisher(secret.name().to_string()), Action::Publish(topic.clone()))
         }
-        (None, Caller::Operator) => {
+        (None, Caller::Operator | Caller::Admin(_)) => {
             (SchemaOwner::Publisher("http".to_owned()), Action::Publish(topic.clone()))
         }
     };

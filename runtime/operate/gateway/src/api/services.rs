@@ -3,17 +3,17 @@
 use tidings_api::routes::{ListServices, RestartService, ShowService};
 use tidings_api::{Empty, RestartInfo, ServiceInfo};
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok, ok_for};
 use crate::params::group;
 
-pub(crate) async fn list(api: Api, _: Call<ListServices>) -> ApiResult<Vec<ServiceInfo>> {
-    ok(&api.admin().services())
+pub(crate) async fn list(api: Api, call: Call<ListServices>) -> ApiResult<Vec<ServiceInfo>> {
+    ok_for(&call.request.identity(), api.admin().services())
 }
 
 /// The service that runs for a group, on this node or else on another node.
 pub(crate) async fn show(api: Api, call: Call<ShowService>) -> ApiResult<ServiceInfo> {
     let name = group(call.path.group)?;
-    ok(&api.admin().find_service(&name).await?)
+    ok_for(&call.request.identity(), api.admin().find_service(&name).await?)
 }
 
 pub(crate) async fn restart(api: Api, call: Call<RestartService>) -> ApiResult<RestartInfo> {

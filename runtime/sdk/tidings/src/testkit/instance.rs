@@ -45,7 +45,7 @@ pub(super) fn permissions(consume: &[&str], publish: &[&str]) -> Permissions {
     Permissions {
         consume: consume.iter().map(group).collect(),
         publish: publish.iter().copied().map(pattern).collect(),
-        publish_rate: None,
+        ..Permissions::default()
     }
 }
 

@@ -20,8 +20,8 @@ use tidings_types::schema::RegisteredSchema;
 use tidings_types::timer::TIMER_TYPE;
 
 use super::{
-    apply_dead_letter, apply_reaction, cron, dead_letters, erase, keyed_state, losses, patterns,
-    purge, scheduled, sources,
+    apply_dead_letter, apply_reaction, audit, cron, dead_letters, erase, keyed_state, losses,
+    patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
 use crate::sources::Source;
@@ -151,7 +151,15 @@ fn execute(
         }
         Command::RemoveGroup { group } => purge::remove_group(state, group, effects),
         Command::Unsubscribe { group, topic } => purge::unsubscribe(state, (group, topic), effects),
-        Command::RemoveTopic { topic } => purge::remove_topic(state, topic, effects),
+        Command::RemoveTopic { topic } => {
+            audit::check_changeable(state, topic)?;
+            purge::remove_topic(state, topic, effects)
+        }
+        Command::CreateAuditTopic => audit::create_topic(state, effects),
+        Command::AppendAudit { records } => {
+            let section = last_sections(at, body, &[records]).pop().expect("one for each section");
+            audit::append(state, section, effects)
+        }
         Command::Schedule { records } => scheduled::add(state, records.into(), effects),
         Command::RemoveScheduled { read_at, events, released } => {
             let released = last_sections(at, body, &released);
@@ -206,6 +214,7 @@ fn execute(
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {
+            audit::check_changeable(state, topic)?;
             if retention.drops && state.is_timer_topic(topic) {
                 return Err(Refused::DropsTimers);
             }

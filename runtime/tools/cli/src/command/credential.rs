@@ -1,4 +1,4 @@
-//! `tidings credential`: create, list, change, rotate and revoke the credentials of services.
+//! `tidings credential`: create, list, change, rotate and revoke the credentials of services and people.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -6,16 +6,17 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Subcommand;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use tidings::api::routes::{
     CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
-    ShowCredential,
+    ShowCaller, ShowCredential,
 };
-use tidings::api::{CredentialInfo, IssuedCredential, NewCredential, RotateRequest};
+use tidings::api::{CallerInfo, CredentialInfo, IssuedCredential, NewCredential, RotateRequest};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
 use tidings_config::quantity::parse_duration;
-use tidings_types::credential::{Permissions, TopicPattern};
+use tidings_types::credential::{Permissions, Role, TopicPattern};
 use tidings_types::name::{BadName, CredentialName, GroupName, service_of};
 use tidings_types::seam::millis;
 
@@ -26,12 +27,26 @@ pub(crate) enum Command {
     Create {
         #[command(flatten)]
         grants: Grants,
+        /// What it may do besides using its groups and topics
+        #[arg(long, default_value = "service", value_parser = role_parser())]
+        role: Role,
         /// Events per second that it may publish and emit in the whole cluster
         #[arg(long, value_name = "EVENTS", default_value = UNLIMITED)]
         publish_rate: Rate,
     },
     /// List credentials with their permissions
     Ls,
+    /// Show your own name, role and permissions
+    Whoami,
+    /// Give a credential another role
+    Role {
+        /// Name of the credential
+        #[arg(value_parser = parse_name)]
+        name: CredentialName,
+        /// What it may do besides using its groups and topics
+        #[arg(value_parser = role_parser())]
+        role: Role,
+    },
     /// Add permissions, also for running instances
     Allow(Grants),
     /// Withdraw permissions, also from running instances
@@ -63,19 +78,28 @@ pub(crate) enum Command {
     },
 }
 
-const CREATE_EXAMPLE: &str = "Example:
+const CREATE_EXAMPLE: &str = "Examples:
+  tidings credential create ann --role viewer > ann.token
   secret=$(tidings credential create billing --consume billing=orders,payments --publish invoices)
   TIDINGS_CONNECT=127.0.0.1:7272 TIDINGS_CREDENTIAL=$secret ./billing";
 
 const UNLIMITED: &str = "unlimited";
 
-const HEADER: [&str; 7] =
-    ["CREDENTIAL", "CONSUME", "PUBLISH", "INSTANCES", "ISSUED", "OLD-SECRET-UNTIL", "PUBLISH-RATE"];
+const HEADER: [&str; 8] = [
+    "CREDENTIAL",
+    "CONSUME",
+    "PUBLISH",
+    "INSTANCES",
+    "ISSUED",
+    "OLD-SECRET-UNTIL",
+    "PUBLISH-RATE",
+    "ROLE",
+];
 
 /// A credential, and permissions that it gains or loses.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Grants {
-    /// Name of the credential, usually the name of its program
+    /// Name of the credential, usually the name of its program or person
     #[arg(value_parser = parse_name)]
     name: CredentialName,
     /// A group and the topics that it reads; repeat the flag for more groups. A group that has only cron schedules
@@ -101,24 +125,12 @@ pub(crate) struct Rate(Option<NonZeroU32>);
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (client, output) = (context.client()?, &context.output);
     match command {
-        Command::Create { grants, publish_rate: Rate(publish_rate) } => {
+        Command::Create { grants, role, publish_rate: Rate(publish_rate) } => {
             let permissions =
-                grants.added_to(Permissions { publish_rate, ..Permissions::default() });
+                grants.added_to(Permissions { publish_rate, role, ..Permissions::default() });
             let new = NewCredential::new(&grants.name, &permissions);
             print_secret(output, &client.call(CreateCredential::request(&new)).await?)?;
-            if permissions.n_names() == 0 {
-                output.hint("it allows nothing yet");
-                output.next(&[&format!(
-                    "tidings credential allow {} --consume GROUP=TOPIC",
-                    grants.name
-                )]);
-            } else {
-                output.hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
-                output.hint(
-                    "in Python and TypeScript, TIDINGS_CLIENT__SERVER=URL replaces TIDINGS_CONNECT",
-                );
-                output.next(&["tidings instance ls"]);
-            }
+            explain_use(output, &grants.name, &permissions);
         }
         Command::Ls => {
             let credentials = client.call(ListCredentials::request()).await?;
@@ -127,6 +139,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 true => "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC",
                 false => "tidings instance ls",
             }]);
+        }
+        Command::Whoami => output.one(&client.call(ShowCaller::request()).await?, caller_text)?,
+        Command::Role { name, role } => {
+            change(context, &name, |now| Ok(Permissions { role, ..now })).await?;
         }
         Command::Allow(grants) => {
             change(context, grants.checked_name()?, |now| Ok(grants.added_to(now))).await?
@@ -161,6 +177,24 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
     }
     Ok(())
+}
+
+fn explain_use(output: &Output, name: &CredentialName, permissions: &Permissions) {
+    if permissions.role != Role::Service {
+        output.hint(
+            "use it as the token: in the dashboard, with --token-file, or in TIDINGS_CLIENT__TOKEN",
+        );
+        output.next(&["tidings credential ls"]);
+    } else if permissions.n_names() == 0 {
+        output.hint("it allows nothing yet");
+        output.next(&[&format!("tidings credential allow {name} --consume GROUP=TOPIC")]);
+    } else {
+        output
+            .hint("start the program with TIDINGS_CONNECT=HOST:PORT and TIDINGS_CREDENTIAL=SECRET");
+        output
+            .hint("in Python and TypeScript, TIDINGS_CLIENT__SERVER=URL replaces TIDINGS_CONNECT");
+        output.next(&["tidings instance ls"]);
+    }
 }
 
 /// Standard output gets the secret alone, so that a shell can capture it.
@@ -288,23 +322,53 @@ fn parse_name(text: &str) -> Result<CredentialName, BadName> {
     CredentialName::new(text)
 }
 
+fn role_parser() -> impl TypedValueParser<Value = Role> {
+    let value = |role: Role| {
+        PossibleValue::new(role.as_str()).help(match role {
+            Role::Service => "Nothing more",
+            Role::Metrics => "Read /metrics",
+            Role::Viewer => "Look at the cluster, without payloads, state and error texts",
+            Role::Reader => "Look at the cluster, with payloads, state and error texts",
+            Role::Team => "Look like a viewer, and read and operate its own groups and topics",
+            Role::Admin => "Do everything",
+        })
+    };
+    PossibleValuesParser::new(Role::ALL.map(value)).try_map(|name| name.parse::<Role>())
+}
+
+fn caller_text(CallerInfo { name, permissions }: &CallerInfo) -> String {
+    let [consume, publish] = grant_cells(permissions);
+    let cells = [name.clone().unwrap_or_default(), permissions.role.to_string(), consume, publish];
+    table(&["CREDENTIAL", "ROLE", "CONSUME", "PUBLISH"], [cells.map(or_dash).to_vec()].into_iter())
+}
+
 fn cells(credential: &CredentialInfo) -> Vec<String> {
-    let Permissions { consume, publish, publish_rate } = &credential.permissions;
+    let Permissions { publish_rate, role, .. } = &credential.permissions;
+    let [consume, publish] = grant_cells(&credential.permissions);
+    let cells = [
+        credential.name.clone(),
+        consume,
+        publish,
+        count(credential.instances),
+        credential.issued_at.clone(),
+        credential.old_secret_expires_at.clone().unwrap_or_default(),
+        publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
+        role.to_string(),
+    ];
+    cells.map(or_dash).into()
+}
+
+fn grant_cells(Permissions { consume, publish, .. }: &Permissions) -> [String; 2] {
     let list = |topics: &BTreeSet<_>| {
         topics.iter().map(TopicPattern::to_string).collect::<Vec<_>>().join(",")
     };
     let groups: Vec<_> =
         consume.iter().map(|(group, topics)| format!("{group}={}", list(topics))).collect();
-    let cells = [
-        credential.name.clone(),
-        groups.join(" "),
-        list(publish),
-        count(credential.instances),
-        credential.issued_at.clone(),
-        credential.old_secret_expires_at.clone().unwrap_or_default(),
-        publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
-    ];
-    cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).into()
+    [groups.join(" "), list(publish)]
+}
+
+fn or_dash(cell: String) -> String {
+    if cell.is_empty() { "-".to_owned() } else { cell }
 }
 
 #[cfg(test)]
@@ -325,8 +389,7 @@ mod tests {
     fn a_denial_takes_effect_or_fails() {
         let granted = grants("a=x,y b=x a=z", "eu.* eu.paris us").added_to(Permissions::default());
         let deny = |consume, publish| grants(consume, publish).taken_from(granted.clone());
-        let expected =
-            json!({"consume": {"a": ["y", "z"]}, "publish": ["us"], "publish_rate": null});
+        let expected = json!({"consume": {"a": ["y", "z"]}, "publish": ["us"], "publish_rate": null, "role": "service"});
         assert_eq!(json!(deny("a=x b=x", "eu.* eu.paris").unwrap()), expected);
         for (consume, publish, fault) in [
             ("b=y", "", "does not have `--consume b=y`"),

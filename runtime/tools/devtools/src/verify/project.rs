@@ -135,7 +135,7 @@ pub(super) fn of_test_services(
         work_dir: ".".into(),
         protocol: Protocol::Instance,
         n_instances,
-        permissions: Permissions { consume: consume.collect(), publish, publish_rate: None },
+        permissions: Permissions { consume: consume.collect(), publish, ..Permissions::default() },
         env: BTreeMap::new(),
         first_port: None,
         has_data_dir: false,

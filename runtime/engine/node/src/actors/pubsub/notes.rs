@@ -201,6 +201,6 @@ impl Shared {
             true => (IncidentKind::DeliveryPaused, "paused"),
             false => (IncidentKind::DeliveryResumed, "resumed"),
         };
-        self.note_incident(kind, Some(&name), format!("{name} was {verb} by an operator"));
+        self.note_incident(kind, Some(&name), format!("{name} was {verb}"));
     }
 }

@@ -1,0 +1,45 @@
+//! The payload of the events in the audit topic.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tidings_types::credential::Role;
+
+/// A change by an operator. It is recorded twice: before it is tried, and again with its status.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AuditRecord {
+    /// The id that both records of a request share.
+    pub request: String,
+    /// When the request came, RFC 3339.
+    pub time: String,
+    /// The name of the credential. `None` for the token of the nodes, or if the node needs no token.
+    pub by: Option<String>,
+    pub role: Role,
+    /// The node that got the request.
+    pub node: String,
+    /// The name of the route in words, such as `pause group`.
+    pub action: String,
+    /// The names in the path, or the name of a new topic or credential.
+    pub target: String,
+    /// The settings in the query and the body, without keys, payloads, state and free text.
+    pub arguments: BTreeMap<String, Value>,
+    /// The status of the response. `None` in the first record.
+    pub status: Option<u16>,
+}
+
+impl AuditRecord {
+    /// The type of its event.
+    pub const fn kind(&self) -> &'static str {
+        if self.status.is_some() {
+            "tidings.audit.answered.v1"
+        } else {
+            "tidings.audit.requested.v1"
+        }
+    }
+
+    /// The operator, for people. No credential can have the name that stands for the token.
+    pub fn operator(&self) -> &str {
+        self.by.as_deref().unwrap_or("(token)")
+    }
+}

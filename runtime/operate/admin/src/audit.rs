@@ -1,0 +1,29 @@
+//! Shows the newest changes in the audit topic as incidents, so that operators see who has caused what.
+
+use tidings_api::{AuditRecord, IncidentInfo};
+use tidings_types::name::TopicName;
+use tidings_types::offset::Offset;
+
+use crate::admin::Admin;
+
+/// Each change has two records. More of them would push the other incidents off the page.
+const RECORDS_MAX: usize = 40;
+
+impl Admin {
+    /// The newest changes that have succeeded. `None` if nothing is recorded, or the topic cannot be read.
+    pub(crate) async fn recent_changes(&self) -> Option<Vec<IncidentInfo>> {
+        let topic = self.find_topic(&TopicName::audit()).await.ok()?;
+        let from = Offset::new(topic.end.get().saturating_sub(RECORDS_MAX as u64)).max(topic.start);
+        let events = self.read(&topic.name, from, RECORDS_MAX).await.ok()?;
+        let records = events.iter().filter_map(|(_, it)| serde_json::from_slice(it.payload()).ok());
+        Some(records.filter_map(incident).collect())
+    }
+}
+
+fn incident(record: AuditRecord) -> Option<IncidentInfo> {
+    record.status.filter(|status| (200..300).contains(status))?;
+    let change = format!("{} {}", record.action, record.target);
+    let message = format!("{}: {}", record.operator(), change.trim_end());
+    let AuditRecord { time, node, .. } = record;
+    Some(IncidentInfo { time, kind: "change".to_owned(), node, group: None, message })
+}

@@ -1,0 +1,211 @@
+//! Records each change by an operator in the audit topic, at the node that gets the request.
+//!
+//! The first record is committed before the change is tried, so neither a crash nor a closed connection can hide a
+//! change. Records cannot be erased, so they have no keys, payloads, state, secrets or free text.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::Method;
+use axum::response::Response;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use tidings_api::routes::Route;
+use tidings_api::{AuditRecord, time_text};
+use tidings_node::error::CommandError;
+use tidings_node::handle::NodeHandle;
+use tidings_types::credential::Role;
+use tidings_types::effect::Refused;
+use tidings_types::event::ID_BYTES;
+use tokio::time::timeout;
+use tracing::warn;
+
+use crate::api::Api;
+use crate::caller::Caller;
+use crate::error_codes;
+use crate::event_request::json_problem;
+use crate::identity::Identity;
+use crate::limits::COMMAND_BYTES_MAX;
+use crate::params::{demand_json, query};
+use crate::problem::Problem;
+
+/// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
+const RECORDED: &str = "age all bytes compact consume cron dead_letter_bytes delete_state discard_unhandled dry_run \
+    events groups keep_newest keep_old_ms keep_state limit name nodes offset overrun owner partition publish \
+    publish_rate role since state_bytes successor to topic topics type until where zone";
+/// The bytes of all arguments in one record.
+const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
+const TARGET_CHARS_MAX: usize = 600;
+/// How long a request waits for a record that is no condition for its change.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+type Arguments = BTreeMap<String, Value>;
+
+/// Whether an admitted request is a change by an operator, and not the daily work of a service.
+pub(crate) fn is_change(route: Route, request: &Request) -> bool {
+    match route {
+        Route::Publish | Route::Lease | Route::Report | Route::StopClient | Route::AdvanceTime => {
+            false
+        }
+        Route::CreateTopic | Route::RegisterSchema => {
+            matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
+        }
+        _ => route.method() != Method::GET,
+    }
+}
+
+/// Lets `answer` carry out a change, between its two records.
+///
+/// # Errors
+/// If the request is unreadable, or its first record cannot be stored. Nothing was done.
+pub(crate) async fn recorded<F: Future<Output = Response>>(
+    api: &Api,
+    route: Route,
+    request: Request,
+    answer: impl FnOnce(Request) -> F,
+) -> Result<Response, Problem> {
+    let (node, (head, mut body)) = (api.handle(), request.into_parts());
+    let in_query: BTreeMap<String, String> = query(&head.uri)?;
+    let in_query = in_query.into_iter().filter(|(name, _)| is_recorded(name));
+    let mut arguments: Arguments = in_query.map(|(name, text)| (name, text.into())).collect();
+    let _memory;
+    if has_settings_in_body(route) {
+        demand_json(&head.headers)?;
+        let caller = Caller::of(&head.extensions);
+        let read = api.read_body(&caller, body, COMMAND_BYTES_MAX).await?;
+        arguments.extend(caller.parse(node, read.bytes.len(), || fields_of(&read.bytes)).await?);
+        (body, _memory) = (read.bytes.clone().into(), read);
+    }
+    let request = Request::from_parts(head, body);
+    if is_dry_run(route, &arguments) {
+        return Ok(answer(request).await);
+    }
+    let record = describe(node, route, &request, arguments);
+    if matches!(route, Route::ContinueWithout | Route::DrainNode) {
+        // These must also work while the cluster can store nothing.
+        try_to_store(node, record.clone()).await;
+    } else {
+        match store(node, &record).await {
+            // Somebody must be able to make room for the audit topic.
+            Err(CommandError::Refused(Refused::TooManyTopics)) if route == Route::RemoveTopic => {}
+            stored => stored.map_err(not_recorded)?,
+        }
+    }
+    let response = answer(request).await;
+    try_to_store(node, AuditRecord { status: Some(response.status().as_u16()), ..record }).await;
+    Ok(response)
+}
+
+fn has_settings_in_body(route: Route) -> bool {
+    route.method() != Method::DELETE
+        && !matches!(route, Route::SetState | Route::EditDeadLetter | Route::RegisterSchema)
+}
+
+fn is_recorded(field: &str) -> bool {
+    RECORDED.split(' ').any(|name| name == field)
+}
+
+/// A `dry_run` counts only where the handler reads it. Otherwise it would hide a real change.
+fn is_dry_run(route: Route, arguments: &Arguments) -> bool {
+    let Some(flag) = arguments.get("dry_run") else { return false };
+    match route {
+        // The body of `ChangeTopic` refuses this field.
+        Route::ChangeTopic | Route::RemoveTopic | Route::RemoveGroup | Route::Unsubscribe => {
+            flag == "true"
+        }
+        Route::Seek
+        | Route::ForgetType
+        | Route::ResetState
+        | Route::Redrive
+        | Route::Discard
+        | Route::Erase
+        | Route::RemoveNodes => *flag == true,
+        _ => false,
+    }
+}
+
+/// The recorded fields of a JSON object. A list is refused, because a handler would take it for fields without names.
+fn fields_of(json: &[u8]) -> Result<Arguments, Problem> {
+    let fields: BTreeMap<String, &RawValue> =
+        serde_json::from_slice(json).map_err(|error| json_problem(&error))?;
+    let parse = |(name, json): (String, &RawValue)| {
+        let mut value: Value = json.get().parse().map_err(|error| json_problem(&error))?;
+        if let ("where", conditions) = (name.as_str(), &mut value) {
+            let known = conditions.as_object().into_iter().flatten();
+            *conditions =
+                known.filter(|(it, _)| is_recorded(it)).map(|(a, b)| (a, b.clone())).collect();
+        }
+        Ok((name, value))
+    };
+    let recorded =
+        fields.into_iter().filter(|(name, json)| is_recorded(name) && json.get() != "null");
+    recorded.map(parse).collect()
+}
+
+fn describe(
+    node: &NodeHandle,
+    route: Route,
+    request: &Request,
+    mut arguments: Arguments,
+) -> AuditRecord {
+    let (identity, now_ms) = (Identity::of(request.extensions()), node.wall_ms());
+    let segments = route.pattern().split('/').zip(request.uri().path().split('/'));
+    // The id of an event often has its key in it.
+    let names = segments.filter(|(own, _)| own.starts_with('{') && *own != "{id}").map(|it| it.1);
+    let created = arguments.remove("name");
+    let names: Vec<_> = names.chain(created.as_ref().and_then(Value::as_str)).collect();
+    cut(&mut arguments);
+    AuditRecord {
+        request: node.publisher().new_id(now_ms, &mut [0; ID_BYTES]).to_owned(),
+        time: time_text(now_ms),
+        role: identity.role(),
+        by: identity.name.map(String::from),
+        node: node.id().to_string(),
+        action: in_words(route),
+        target: names.join(" ").chars().take(TARGET_CHARS_MAX).collect(),
+        arguments,
+        status: None,
+    }
+}
+
+/// Replaces the longest values, so that none of them can push a short one, such as a role, out of the record.
+fn cut(arguments: &mut Arguments) {
+    let mut values: Vec<_> = arguments.values_mut().map(|it| (it.to_string().len(), it)).collect();
+    values.sort_by_key(|(n_bytes, _)| *n_bytes);
+    let mut all_bytes = 0;
+    for (n_bytes, value) in values {
+        all_bytes += n_bytes;
+        if ARGUMENTS_BYTES_MAX < all_bytes {
+            *value = format!("({n_bytes} bytes)").into();
+        }
+    }
+}
+
+/// `pause group` for `PauseGroup`.
+fn in_words(route: Route) -> String {
+    let spaced = |it: char| it.is_uppercase().then_some(' ').into_iter().chain(it.to_lowercase());
+    format!("{route:?}").chars().flat_map(spaced).skip(1).collect()
+}
+
+async fn store(node: &NodeHandle, record: &AuditRecord) -> Result<(), CommandError> {
+    let json = serde_json::to_string(record).expect("a record is always JSON");
+    let stored = node.append_audit(record.kind(), json.as_bytes()).await;
+    stored.inspect_err(|error| warn!(%error, record = json, "the audit topic may lack this record"))
+}
+
+/// The attempt goes on after the wait, and after the client has gone.
+async fn try_to_store(node: &NodeHandle, record: AuditRecord) {
+    let owned = node.clone();
+    let _ = timeout(WAIT_MAX, node.core().spawn(async move { store(&owned, &record).await })).await;
+}
+
+fn not_recorded(error: CommandError) -> Problem {
+    match error {
+        CommandError::Unknown => {
+            let detail = "the cluster has not confirmed the audit record; nothing was done";
+            Problem::new(error_codes::NOT_PROPOSED, detail)
+        }
+        error => error.into(),
+    }
+}

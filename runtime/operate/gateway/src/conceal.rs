@@ -1,0 +1,197 @@
+//! Takes the data that a caller may not read out of a response.
+//!
+//! Data are payloads, headers, and all texts that a service has written: an error or a panic can quote a payload.
+//! Names, ids, keys and numbers stay. Routes that return little else than data are refused instead.
+
+use serde_json::value::{RawValue, to_raw_value};
+use tidings_api::{
+    BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
+    GroupDeliveryInfo, GroupInfo, IncidentInfo, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
+    ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+};
+use tidings_node::telemetry::observer::IncidentKind;
+
+use crate::identity::Identity;
+
+const HIDDEN: &str = "(hidden from your role)";
+
+/// A response, or a part of one, that can have data.
+pub(crate) trait Conceal: Sized {
+    /// Hides the data from a caller who may read only its own topics and groups, if any.
+    fn conceal(&mut self, from: &Identity);
+
+    fn shown_to(mut self, identity: &Identity) -> Self {
+        if !identity.can_read_all() {
+            self.conceal(identity);
+        }
+        self
+    }
+}
+
+impl<T: Conceal> Conceal for Vec<T> {
+    fn conceal(&mut self, from: &Identity) {
+        self.iter_mut().for_each(|item| item.conceal(from));
+    }
+}
+
+impl Conceal for OverviewInfo {
+    fn conceal(&mut self, from: &Identity) {
+        self.problems.conceal(from);
+        self.nodes.conceal(from);
+        self.groups.conceal(from);
+        self.bridges.conceal(from);
+        self.instances.conceal(from);
+    }
+}
+
+impl Conceal for StatusInfo {
+    fn conceal(&mut self, from: &Identity) {
+        self.problems.conceal(from);
+        self.nodes.conceal(from);
+        self.instances.conceal(from);
+    }
+}
+
+impl Conceal for NodeInfo {
+    fn conceal(&mut self, from: &Identity) {
+        hide(&mut self.halt_reason);
+        self.problems.conceal(from);
+    }
+}
+
+impl Conceal for ProblemInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if !self.group.iter().chain(&self.service).any(|it| from.can_read_group(it)) {
+            hide(&mut self.error);
+        }
+    }
+}
+
+impl Conceal for IncidentInfo {
+    fn conceal(&mut self, from: &Identity) {
+        let verb = match self.kind.as_str() {
+            kind if kind == IncidentKind::Crash.as_str() => "crashed",
+            kind if kind == IncidentKind::ServiceStopped.as_str() => "stopped",
+            _ => return,
+        };
+        let group = self.group.as_deref().unwrap_or("a service");
+        if !from.can_read_group(group) {
+            self.message = format!("{group} {verb} {HIDDEN}");
+        }
+    }
+}
+
+impl Conceal for GroupInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if from.can_read_group(&self.name) {
+            return;
+        }
+        hide(self.last_error.iter_mut().chain(&mut self.unavailable));
+        // The reason for a pause is a text of the node, and other reasons come from the service.
+        hide(self.reason.as_mut().filter(|_| self.paused_by.is_none()));
+        let undecodable = self.workers_by_node.iter_mut().flat_map(|it| &mut it.undecodable);
+        hide(undecodable.map(|it| &mut it.last_error));
+        hide(self.keyed_state.iter_mut().flat_map(|it| &mut it.unreadable).map(|it| &mut it.error));
+        if let Some(backlog) = &mut self.backlog {
+            let of_members = backlog.unhealthy_members.iter_mut().flat_map(|it| &mut it.failing);
+            hide(of_members.chain(&mut backlog.circuit_breakers).map(|it| &mut it.last_error));
+        }
+    }
+}
+
+impl Conceal for ServiceInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if !from.can_read_group(&self.group) {
+            hide(&mut self.reason);
+            hide(self.children.iter_mut().flat_map(|it| &mut it.last_reason));
+        }
+    }
+}
+
+impl Conceal for InstanceInfo {
+    fn conceal(&mut self, from: &Identity) {
+        let groups = || self.groups.iter().chain(self.services.iter().map(|it| &it.group));
+        if groups().next().is_none() || !groups().all(|it| from.can_read_group(it)) {
+            hide(&mut self.last_error);
+        }
+        let foreign = self.services.iter_mut().filter(|it| !from.can_read_group(&it.group));
+        hide(foreign.flat_map(|it| &mut it.reason));
+    }
+}
+
+impl Conceal for BridgeInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if !from.can_read_group(&format!("bridge.{}", self.name)) {
+            hide(&mut self.last_error);
+        }
+    }
+}
+
+impl Conceal for DeliveryHistoryInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if !from.can_read_topic(&self.topic) {
+            hide_event(&mut self.event);
+        }
+        self.groups.conceal(from);
+    }
+}
+
+impl Conceal for ChainInfo {
+    fn conceal(&mut self, from: &Identity) {
+        self.events.iter_mut().for_each(|event| event.groups.conceal(from));
+    }
+}
+
+impl Conceal for GroupDeliveryInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if !from.can_read_group(&self.group) {
+            hide(&mut self.error);
+            hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
+        }
+    }
+}
+
+impl Conceal for DeadLetterList {
+    fn conceal(&mut self, from: &Identity) {
+        self.dead_letters.conceal(from);
+    }
+}
+
+impl Conceal for DeadLetterInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if from.can_read_group(&self.group) && from.can_read_topic(&self.topic) {
+            return;
+        }
+        self.original.iter_mut().chain([&mut self.event]).for_each(hide_event);
+        hide([&mut self.message]);
+        hide(self.attempt_history.iter_mut().flat_map(|it| &mut it.message));
+    }
+}
+
+impl Conceal for ScheduledList {
+    fn conceal(&mut self, from: &Identity) {
+        for event in self.events.iter_mut().filter(|it| !from.can_read_topic(&it.topic)) {
+            (event.data, event.data_base64, event.headers) = (hidden_data(), None, Vec::new());
+        }
+    }
+}
+
+impl Conceal for ScheduleInfo {
+    fn conceal(&mut self, from: &Identity) {
+        if self.data.is_some() && !from.can_read_topic(&self.topic) {
+            self.data = hidden_data();
+        }
+    }
+}
+
+pub(crate) fn hide<'a>(texts: impl IntoIterator<Item = &'a mut String>) {
+    texts.into_iter().filter(|text| !text.is_empty()).for_each(|text| HIDDEN.clone_into(text));
+}
+
+fn hide_event(event: &mut EventInfo) {
+    (event.data, event.data_base64, event.headers) = (hidden_data(), None, Vec::new());
+}
+
+fn hidden_data() -> Option<Box<RawValue>> {
+    to_raw_value(HIDDEN).ok()
+}

@@ -1,0 +1,54 @@
+//! Applies the commands that create and fill the audit topic.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_types::credential::Forbidden;
+use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::id::TopicId;
+use tidings_types::layout::records::Records;
+use tidings_types::name::TopicName;
+use tidings_types::retention::TopicRetention;
+
+use super::{append_records, check_records};
+use crate::state::StateMachine;
+
+/// Long enough for a yearly review. With an age of its own, the topic is exempt from the retention of the cluster.
+const AGE: Duration = Duration::from_secs(400 * 24 * 3_600);
+
+pub(super) fn create_topic(
+    state: &mut StateMachine,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let name = TopicName::audit();
+    if let Some(topic) = state.topics.id(&name) {
+        return Ok(CommandReply::Topic { topic, is_new: false });
+    }
+    if !state.topics.has_room_for(1) {
+        return Err(Refused::TooManyTopics);
+    }
+    let topic = state.topics.create(name.clone());
+    state.topics.set_retention(topic, TopicRetention { age: Some(AGE), ..Default::default() });
+    effects.extend([Effect::TopicCreated { topic, name }, Effect::RetentionChanged]);
+    Ok(CommandReply::Topic { topic, is_new: true })
+}
+
+/// Appends a section that starts at `at` in the entry's data.
+pub(super) fn append(
+    state: &mut StateMachine,
+    (at, section): (u32, Bytes),
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let records = Records::parse(section).map_err(|_| Refused::Malformed)?;
+    check_records(&records)?;
+    let is_audit = state.topic_name(records.topic).is_some_and(TopicName::is_audit);
+    if !is_audit || records.is_scheduled() || records.check().is_err() {
+        return Err(Refused::Malformed);
+    }
+    append_records(state, at, (&records, None), effects);
+    Ok(CommandReply::Done)
+}
+
+pub(super) fn check_changeable(state: &StateMachine, topic: TopicId) -> Result<(), Forbidden> {
+    state.topic_name(topic).map_or(Ok(()), Forbidden::check_changeable)
+}
