@@ -12,7 +12,7 @@ import { mapPage } from './map-page.js';
 import { map } from './map-view.js';
 import { openSearch } from './search.js';
 import { servicePage, servicesPage } from './services-page.js';
-import { connect, signIn, state } from './store.js';
+import { connect, signIn, signOut, state } from './store.js';
 import { topicPage, topicsPage } from './topics-page.js';
 
 const PAGES = [
@@ -71,17 +71,55 @@ function tokenPage() {
     'form.headline',
     { key: 'token', onsubmit: submit },
     h('h1', 'This node needs a token.'),
-    h(
-      'p',
-      sessionStorage.getItem('token')
-        ? 'The node has refused this token. Enter the token from the setting http.token, and not the credential of a service.'
-        : 'Enter the token from the setting http.token.',
-    ),
+    h('p', 'Enter the secret of your credential, or the token from the setting http.token.'),
+    sessionStorage.getItem('token')
+      ? h('p.bad', { role: 'alert' }, `The node has refused this token: ${state.refusal}.`)
+      : null,
     h(
       'div.actions',
       h('input', { type: 'password', name: 'token', 'aria-label': 'Token', autocomplete: 'off' }),
       h('button.button.primary', 'Sign in'),
     ),
+  );
+}
+
+const ROLES = {
+  viewer:
+    'You can look at the whole cluster, and change nothing. Payloads, state and error texts are hidden.',
+  reader:
+    'You can look at the whole cluster, with payloads, state and error texts, and change nothing.',
+  team: 'You can look at the whole cluster. You can read and operate only your own groups and topics, and your changes are recorded.',
+  admin: 'You can see and change everything. Your changes are recorded.',
+};
+
+function openCaller() {
+  const { name, role, consume, publish } = state.caller;
+  const own = (label, names) => (names.length ? h('p', `${label}: ${names.join(', ')}.`) : null);
+  openDialog(() =>
+    h(
+      'div',
+      h('h2', `${name ?? 'The token of the nodes'} has the role ${role}`),
+      h('p', ROLES[role]),
+      own('Your groups', Object.keys(consume)),
+      own('Your topics', publish),
+      h(
+        'div.actions',
+        h('button.button', { onclick: signOut }, 'Sign out'),
+        h('button.button.primary', { onclick: closeDialog }, 'Close'),
+      ),
+    ),
+  );
+}
+
+function callerButton() {
+  if (!state.caller || state.link === 'locked') return null;
+  const { name, role } = state.caller;
+  if (!name && !sessionStorage.getItem('token')) return null;
+  return h(
+    'button.button.caller',
+    { onclick: openCaller, title: ROLES[role] },
+    name ? h('span.wide-only', `${name} · `) : null,
+    role,
   );
 }
 
@@ -128,6 +166,7 @@ function frame() {
               state.tick.cell ? `cell ${state.tick.cell.number} · ` : null,
               nodes.length > 1 ? `${up}/${nodes.length}` : nodes[0].name,
             ),
+        callerButton(),
         h(
           'button.theme',
           {

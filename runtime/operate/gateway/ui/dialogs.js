@@ -27,13 +27,30 @@ export function closeDialog() {
   openDialog(null);
 }
 
+/** A refusal stays until it is read, because trying again cannot help. */
+function showFailure(problem) {
+  if (problem.status !== 403) return say(`Not done: ${problem.detail ?? problem}`);
+  openDialog(() =>
+    h(
+      'div',
+      { role: 'alert' },
+      h('h2', 'You may not do this'),
+      h('p', `Nothing was done: ${problem.detail}.`),
+      state.caller.role === 'admin'
+        ? null
+        : h('p.soft', 'Ask an administrator to do it, or to change your credential.'),
+      h('div.actions', h('button.button.primary', { onclick: closeDialog }, 'Close')),
+    ),
+  );
+}
+
 /** Runs a command, closes the dialog and says what came of it. */
 export async function run(command, describe) {
   try {
     say(describe(await command()));
     closeDialog();
   } catch (problem) {
-    say(`Not done: ${problem.detail ?? problem}`);
+    showFailure(problem);
   }
   refresh();
 }
@@ -177,7 +194,7 @@ async function countAndConfirm(send, selection, describe) {
   try {
     confirm(describe(await send({ ...selection, dry_run: true })));
   } catch (problem) {
-    say(`Not done: ${problem.detail ?? problem}`);
+    showFailure(problem);
   }
 }
 

@@ -21,7 +21,17 @@ import { eventsPerDot } from './map-motion.js';
 import { catchAllsView, legend, map, mapView } from './map-view.js';
 import { linkOf, prose, remedy, toneOf } from './problems.js';
 import { byAttention, isPassive, resultOf, resultView } from './results.js';
-import { colour, get, isDown, ownTopics, request, services, state, updateSoon } from './store.js';
+import {
+  canRead,
+  colour,
+  get,
+  isDown,
+  ownTopics,
+  request,
+  services,
+  state,
+  updateSoon,
+} from './store.js';
 
 const EVENTS_SHOWN = 10;
 /** The most rows that one topic adds in a second. A faster list could not be read. */
@@ -162,7 +172,7 @@ function readLatest() {
   const isFirst = !latest.at;
   latest.at = tick.time_ms;
   const chosen = ownTopics()
-    .filter(countNew)
+    .filter((topic) => canRead(topic.name) && countNew(topic))
     .toSorted((a, b) => b.published_per_second - a.published_per_second)
     .slice(0, 3);
   for (const topic of chosen) {
@@ -182,6 +192,13 @@ function readLatest() {
       () => {},
     );
   }
+}
+
+function withoutEvents() {
+  const filled = ownTopics().filter((topic) => topic.end > topic.start);
+  if (!filled.length) return 'No events yet.';
+  if (filled.some((topic) => canRead(topic.name))) return 'Loading…';
+  return `The role ${state.caller.role} does not show the events of these topics.`;
 }
 
 /** This page is often left open on a wall, so it shows neither payloads nor keys. */
@@ -238,12 +255,7 @@ function latestEvents() {
         }),
       ),
     ),
-    latest.events.length
-      ? null
-      : h(
-          'p.soft',
-          ownTopics().some((topic) => topic.end > topic.start) ? 'Loading…' : 'No events yet.',
-        ),
+    latest.events.length ? null : h('p.soft', withoutEvents()),
   );
 }
 

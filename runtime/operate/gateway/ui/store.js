@@ -3,8 +3,11 @@
 import { server, sum } from './format.js';
 import { parseResponse, stringify } from './json.js';
 
-/** `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest overview from the stream. */
-export const state = { link: 'connecting', tick: null, tickAt: 0 };
+/**
+ * `link` is `connecting`, `live`, `lost` or `locked`. `tick` is the newest overview from the stream. `caller` has the name and
+ * the role of the person, and `refusal` says why the page is locked.
+ */
+export const state = { link: 'connecting', tick: null, tickAt: 0, caller: null, refusal: '' };
 
 let changed = () => {};
 
@@ -38,7 +41,7 @@ export async function request(method, path, body) {
   }).catch(() => {
     throw { detail: 'the node does not respond' };
   });
-  if (response.status === 401) lock();
+  if (response.status === 401) await lock(response.clone());
   if (!response.ok && !response.headers.get('content-type')?.includes('json'))
     throw {
       detail: `a proxy in front of the node has answered with the status ${response.status}`,
@@ -104,9 +107,13 @@ async function listen() {
       headers: authorization(),
       signal: stopped.signal,
     });
-    // The credential of a service gets 403.
-    if (response.status === 401 || response.status === 403) return lock();
-    if (response.ok) await readTicks(response.body, onTick);
+    // The roles `service` and `metrics` get 403.
+    if (response.status === 401 || response.status === 403) return await lock(response);
+    if (response.ok) {
+      // The node ends the stream when the role changes.
+      state.caller = await request('GET', '/v1/whoami');
+      await readTicks(response.body, onTick);
+    }
   } catch {
     /* The page shows that there is no connection. */
   }
@@ -159,7 +166,9 @@ function applyChanges(previous, message) {
 }
 
 /** The node demands a token. Nothing is requested until there is one. */
-function lock() {
+async function lock(response) {
+  const problem = await response.json().catch(() => ({}));
+  state.refusal = problem.detail ?? `the status is ${response.status}`;
   state.link = 'locked';
   update();
 }
@@ -167,8 +176,23 @@ function lock() {
 export function signIn(token) {
   // What is no visible ASCII cannot be sent, and is never part of a token.
   sessionStorage.setItem('token', token.replace(/[^!-~]/g, ''));
+  // Nothing that an earlier token has read may stay on the page.
+  if (state.tick) return location.reload();
   state.link = 'connecting';
   listen();
+}
+
+export function signOut() {
+  sessionStorage.removeItem('token');
+  location.reload();
+}
+
+/** Whether the role shows the events of a topic. The node decides; this only spares requests that it would refuse. */
+export function canRead(topic) {
+  const { role, publish, consume } = state.caller;
+  if (role !== 'team') return role !== 'viewer';
+  const matches = (it) => (it.endsWith('*') ? topic.startsWith(it.slice(0, -1)) : it === topic);
+  return [...publish, ...Object.values(consume).flat()].some(matches);
 }
 
 // Values that follow from a tick

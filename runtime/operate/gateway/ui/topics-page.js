@@ -275,6 +275,7 @@ const browse = (before) => () => {
 function withoutEvents(topic, page) {
   if (view.isSearching) return 'Searching…';
   if (!page) return 'Loading…';
+  if (page.problem?.status === 403) return `The events are hidden: ${page.problem.detail}.`;
   if (page.problem) return page.problem.detail;
   if (topic.broker) return `The broker at ${topic.broker} stores the events of this topic.`;
   if (view.found) return 'No event matches.';
