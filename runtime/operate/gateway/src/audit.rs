@@ -70,8 +70,8 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     let in_query = in_query.into_iter().filter(|(name, _)| is_recorded(name));
     let mut arguments: Arguments = in_query.map(|(name, text)| (name, text.into())).collect();
     let _memory;
-    if has_settings_in_body(route) {
-        demand_json(&head.headers)?;
+    // The handler refuses other content types.
+    if has_settings_in_body(route) && demand_json(&head.headers).is_ok() {
         let caller = Caller::of(&head.extensions);
         let read = api.read_body(&caller, body, COMMAND_BYTES_MAX).await?;
         arguments.extend(caller.parse(node, read.bytes.len(), || fields_of(&read.bytes)).await?);
