@@ -239,11 +239,11 @@ fn a_credential_allows_only_its_groups_and_topics_until_it_is_revoked() {
         (("POST", "/v1/groups/audit/lease"), ONE_EVENT, "may not read the topic mails"),
         (("POST", "/v1/groups/other/lease"), ONE_EVENT, "may not join the group other"),
         (("POST", "/v1/leases/1.ab.other"), "{}", "may not join the group other"),
-        (("GET", "/v1/groups/other"), "", "may not join the group other"),
-        (("DELETE", GROUP), "", "token of an operator"),
-        (("GET", EVENTS), "", "token of an operator"),
-        (("POST", "/v1/credentials"), &create, "token of an operator"),
-        (("GET", "/metrics"), "", "token of an operator"),
+        (("GET", "/v1/groups/other"), "", "a credential with the group other"),
+        (("DELETE", GROUP), "", "a team that has the group mail"),
+        (("GET", EVENTS), "", "needs the role reader"),
+        (("POST", "/v1/credentials"), &create, "needs the role admin"),
+        (("GET", "/metrics"), "", "needs the role metrics"),
     ] {
         let refused = ask_with(&secret, 2, route, body);
         assert!(refused.code() == "T0218" && refused.text().contains(reason), "{}", refused.text());

@@ -1,6 +1,7 @@
 //! The gateway as its clients see it, over real sockets, in front of a real node.
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test's helper may panic")]
 
+mod audit;
 mod clients;
 mod cloudevents;
 mod cluster;
@@ -9,6 +10,7 @@ mod ids;
 mod leases;
 mod patterns;
 mod replies;
+mod roles;
 mod schedules;
 mod shares;
 mod times;
