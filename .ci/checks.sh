@@ -50,6 +50,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
+    programs+=(../../tools/cli/templates/python)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )
@@ -57,7 +58,8 @@ lint_python() (
 # The same for TypeScript. The library's tsconfig.json is strict, and lists the programs.
 lint_typescript() {
     npm run --silent --workspace tidings check &&
-        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/languages/*.mts
+        prettier --check --config runtime/sdk/typescript/.prettierrc.json services/{welcome-typescript,shop}/*.mts tests/accept/languages/*.mts \
+            runtime/tools/cli/templates/typescript/*.mts
 }
 
 # Runs the libraries' own tests with the binary of a profile: debug or release. With debug, it leaves out the slow

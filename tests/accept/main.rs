@@ -52,6 +52,7 @@ mod launcher;
 mod lone_node;
 mod membership;
 mod monitoring;
+mod new;
 mod openapi;
 mod outbox;
 mod postgres;

@@ -52,6 +52,8 @@ mod kill;
 
 mod logs;
 
+mod new;
+
 #[cfg(feature = "postgres")]
 mod outbox;
 
@@ -143,6 +145,8 @@ pub(crate) enum Command {
     /// Run a node with three example services and simulated sign-ups
     #[cfg(feature = "devtools")]
     Demo(demo::Args),
+    /// Make a service with a test and a project file, in a new folder
+    New(new::Args),
     /// Run a node without services, until SIGTERM or Ctrl-C
     Serve(serve::Args),
     Up(up::Args),
@@ -252,6 +256,7 @@ impl Command {
         match self {
             #[cfg(feature = "devtools")]
             Self::Demo(args) => demo::run(context, args),
+            Self::New(args) => new::run(context, args),
             Self::Serve(args) => serve::run(context, args),
             Self::Up(args) => wait_for(up::run(context, args)),
             Self::Down(args) => wait_for(down::run(context, args)),

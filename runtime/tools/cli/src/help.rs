@@ -4,7 +4,7 @@ use clap::Command;
 
 /// The heading and the commands of each section. Their descriptions come from their definitions.
 const SECTIONS: [(&str, &[&str]); 8] = [
-    ("Get started", &["demo", "serve", "status"]),
+    ("Get started", &["demo", "new", "serve", "status"]),
     ("Publish and read events", &["publish", "tail", "consume", "event", "schedule", "scheduled"]),
     ("Manage topics", &["topic", "erase", "schema", "asyncapi"]),
     ("Connect other systems", &["bridge", "webhook", "outbox"]),

@@ -1,0 +1,74 @@
+//! Adds up the orders of each customer.
+
+use tidings::prelude::*;
+
+/// Events with the same key are handled in order.
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "orders", type = "order.placed.v1", key = customer)]
+struct OrderPlaced {
+    customer: String,
+    cents: u64,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "totals", type = "total.changed.v1", key = customer)]
+struct TotalChanged {
+    customer: String,
+    cents: u64,
+}
+
+/// The state of one customer.
+#[derive(Default, Serialize, Deserialize)]
+struct Total {
+    cents: u64,
+}
+
+struct Totals;
+
+impl Service for Totals {
+    const GROUP: &'static str = "my-service";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::placed)
+    }
+}
+
+impl Stateful for Totals {
+    type State = Total;
+}
+
+impl Totals {
+    /// The new state and the emitted event are stored together, so each order counts once.
+    async fn placed(&mut self, total: &mut Total, order: OrderPlaced, cx: &mut Cx) -> Handled {
+        if order.cents == 0 {
+            return Err(Failure::fatal("the order is empty"));
+        }
+        total.cents += order.cents;
+        cx.emit(TotalChanged { customer: order.customer, cents: total.cents });
+        Ok(())
+    }
+}
+
+#[tokio::main]
+async fn main() -> tidings::Result<()> {
+    Node::from_env()?.service(|| Totals).run().await
+}
+
+#[cfg(test)]
+mod tests {
+    use tidings::testkit::TestNode;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn orders_add_up() {
+        let node = TestNode::start(|| Totals).await;
+        for cents in [950, 50] {
+            // This publishes the event, and waits for its handler.
+            node.ask_state::<Totals>(OrderPlaced { customer: "ada".to_owned(), cents }).await;
+        }
+
+        let totals = node.published::<TotalChanged>().await;
+        assert_eq!(totals.iter().map(|total| total.cents).collect::<Vec<_>>(), [950, 1000]);
+    }
+}
