@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shutil
+import sysconfig
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -75,7 +76,7 @@ class TestNode(AsyncClient):
             await node.publish(Requested(order_id="7"))
             await node.advance(minutes=2)
 
-    The node is the binary in `TIDINGS_BIN`, or `tidings` on the `PATH`.
+    The node is the binary in `TIDINGS_BIN`, or that of the wheel, or `tidings` on the `PATH`.
     """
 
     __test__ = False
@@ -309,7 +310,7 @@ async def _advance(url: str, ms: int, wait_ms: int) -> None:
 async def _serve(outbox: str | None) -> AsyncIterator[str]:
     """Runs a node, and yields its URL. The node ends when its standard input closes."""
     name = os.getenv("TIDINGS_BIN") or "tidings"
-    binary = shutil.which(name)
+    binary = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)
     if binary is None:
         raise ServiceError(f"{name} was not found; put tidings on the PATH, or set TIDINGS_BIN")
     env = {name: value for name, value in os.environ.items() if not name.startswith("TIDINGS_")}
