@@ -33,12 +33,7 @@ services:
     image: tidings
     build:
       context: ../target/release
-      dockerfile_inline: |
-        FROM debian:stable-slim
-        COPY tidings /usr/local/bin/
-        RUN install -d -o 1000 -g 1000 /certs /data
-        USER 1000:1000
-        CMD ["tidings", "serve"]
+      dockerfile: ../../packaging/Dockerfile
     command: [tidings, certs, dev]
     environment: *settings
     volumes: [certs:/certs]

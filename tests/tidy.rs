@@ -295,6 +295,10 @@ fn libraries_have_the_version_of_the_crates() {
     for file in ["python/pyproject.toml", "typescript/package.json", "typescript/src/settings.ts"] {
         assert!(read(&format!("runtime/sdk/{file}")).contains(version), "{file} lacks {version}");
     }
+    for chart in ["tidings", "tidings-service"] {
+        let file = format!("cluster-config/helm/{chart}/Chart.yaml");
+        assert!(read(&file).contains(version), "{file} lacks {version}");
+    }
 }
 
 /// The service in the README must be the program that is compiled and tested.

@@ -7,14 +7,19 @@ use std::path::PathBuf;
 use crate::harness::*;
 
 const UNIT: &str = include_str!("../../cluster-config/systemd/tidings.service");
+const CHARTS: [&str; 2] = ["tidings", "tidings-service"];
 const COMPOSE: &str = "cluster-config/compose.yaml";
 const COMPOSE_SERVICE: &str = "cluster-config/compose.welcome.yaml";
 
-fn kubernetes_files() -> Vec<PathBuf> {
-    let files = fs::read_dir(in_repository("cluster-config/kubernetes"))
-        .unwrap()
-        .map(|it| it.unwrap().path());
-    files.filter(|file| file.extension().is_some_and(|it| it == "yaml")).collect()
+fn chart(name: &str) -> PathBuf {
+    in_repository("cluster-config/helm").join(name)
+}
+
+/// The values and the templates of a chart.
+fn text_of_chart(name: &str) -> String {
+    let templates = fs::read_dir(chart(name).join("templates")).unwrap();
+    let files = templates.map(|it| it.unwrap().path()).chain([chart(name).join("values.yaml")]);
+    files.map(text_of).collect()
 }
 
 /// The program that the unit starts, and its arguments.
@@ -47,12 +52,16 @@ fn the_compose_files_are_valid() {
         .text();
 }
 
+/// `.ci/check-charts` tries further values, with a real API server.
 #[test]
 #[ignore = "acceptance"]
-fn the_kubernetes_files_are_valid() {
-    // The validator does not know the custom resources of KEDA.
-    let mut files = kubernetes_files();
-    files.retain(|file| !file.to_string_lossy().ends_with(".keda.yaml"));
+fn the_charts_make_valid_manifests() {
+    let folder = Folder::new();
+    let files = CHARTS.map(|name| {
+        let mut helm = tool("helm", ".ci/install-tools");
+        helm.args(["template", "--set=image=example", name]).arg(chart(name));
+        folder.write(&format!("{name}.yaml"), helm.text())
+    });
     tool("kubernetes-validate", "pip install kubernetes-validate")
         .args(["--strict", "--quiet"])
         .args(files)
@@ -66,7 +75,7 @@ fn all_variables_in_the_files_exist() {
         let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
         words.filter(|word| word.starts_with("TIDINGS_") && *word != "TIDINGS_CONFIG").collect()
     }
-    let files = kubernetes_files().iter().map(text_of).collect::<String>()
+    let files = CHARTS.map(text_of_chart).concat()
         + &text_of(in_repository(COMPOSE))
         + &text_of(in_repository(COMPOSE_SERVICE))
         + UNIT;

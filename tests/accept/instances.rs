@@ -12,7 +12,8 @@ use tidings_client::JSON;
 
 use crate::harness::*;
 
-const SCALED_OBJECT: &str = include_str!("../../cluster-config/kubernetes/welcome.keda.yaml");
+const SCALED_OBJECT: &str =
+    include_str!("../../cluster-config/helm/tidings-service/templates/keda.yaml");
 const PATIENCE: Duration = secs(120);
 
 /// A lone node without services that admits instances.
@@ -92,9 +93,10 @@ impl Bus {
 
     /// The number that the example for KEDA reads.
     fn runnable(&self) -> Value {
-        let url = line_after(SCALED_OBJECT, ":7270");
+        let url = line_after(SCALED_OBJECT, r#""nodes.url" . }}"#);
+        let url = url.replace("{{ .Values.keda.group }}", "welcome");
         let location = line_after(SCALED_OBJECT, "valueLocation: ");
-        location.split('.').fold(self.node.json(url), |mut value, field| value[field].take())
+        location.split('.').fold(self.node.json(&url), |mut value, field| value[field].take())
     }
 }
 

@@ -1,0 +1,103 @@
+# A service that runs as instances: pods without a volume, an id or a vote.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}
+  labels:
+    app.kubernetes.io/name: {{ .Release.Name }}
+spec:
+  {{- if not .Values.keda.group }}
+  replicas: {{ .Values.replicas }}
+  {{- end }}
+  # A program that ends at its start must not replace the old pods, even if it has no probe.
+  minReadySeconds: 10
+  strategy:
+    # An old pod stops only after a new pod is ready.
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: {{ .Release.Name }}
+  template:
+    metadata:
+      annotations: {{ toJson .Values.podAnnotations }}
+      labels:
+        app.kubernetes.io/name: {{ .Release.Name }}
+        app.kubernetes.io/version: {{ quote .Values.version }}
+    spec:
+      # Longer than preStop and node.drain_timeout together; after both, the instance ends within 2 s.
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      # Otherwise variables about the service tidings-http look like settings, and the program refuses them.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1000
+        runAsGroup: 1000
+        fsGroup: 1000
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: service
+          image: {{ required "set image to an image that you have built" .Values.image | quote }}
+          command: {{ toJson .Values.command }}
+          env:
+            # Kubernetes updates the file when the secret changes, so a rotation needs no restart.
+            - {name: TIDINGS_CREDENTIAL_FILE, value: /run/secrets/tidings/credential}
+            - name: TIDINGS_PROGRAM_VERSION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['app.kubernetes.io/version']"}}
+            {{- if eq .Values.protocol "http" }}
+            - {name: TIDINGS_CLIENT__SERVER, value: "{{ include "nodes.url" . }}"}
+            - {name: PORT, value: "8080"}
+            {{- else }}
+            # The headless service has the address of each node.
+            - {name: TIDINGS_CONNECT, value: "{{ .Values.nodes.release }}.{{ include "nodes.namespace" . }}:7272"}
+            # Probes, metrics and the program's own routes. None of them needs a token.
+            - {name: TIDINGS_HTTP__ADDRESS, value: 0.0.0.0}
+            - {name: TIDINGS_HTTP__PORT, value: "8080"}
+            {{- end }}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: http, containerPort: 8080}
+          {{- if eq .Values.protocol "instance" }}
+          # HTTP answers once a node has admitted the instance. Without a node, the program exits after 30 s.
+          startupProbe:
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 1
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /livez, port: http}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          {{- end }}
+          {{- if or .Values.ready (eq .Values.protocol "instance") }}
+          readinessProbe:
+            httpGet: {path: {{ .Values.ready | default "/readyz" | quote }}, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          {{- end }}
+          lifecycle:
+            # Gives load balancers time to stop sending requests to this pod.
+            preStop: {sleep: {seconds: 5}}
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            # Not a subPath, which Kubernetes would never update.
+            - {name: credential, mountPath: /run/secrets/tidings, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+            {{- range .Values.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        - name: credential
+          secret: {secretName: "{{ .Release.Name }}", defaultMode: 0440}
+        - {name: tmp, emptyDir: {}}
+        {{- range .Values.volumes }}
+        - {{ toJson . }}
+        {{- end }}

@@ -1,0 +1,29 @@
+{{- if .Values.keda.group }}
+# Scales the instances by the backlog of their group. Needs KEDA 2.
+apiVersion: keda.sh/v1alpha1
+kind: TriggerAuthentication
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  # A credential may read its own groups, so KEDA does not need the operator's token.
+  secretTargetRef:
+    - {parameter: token, name: "{{ .Release.Name }}", key: credential}
+---
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: {{ .Release.Name }}
+spec:
+  scaleTargetRef: {name: "{{ .Release.Name }}"}
+  minReplicaCount: {{ .Values.keda.replicasMin }}
+  maxReplicaCount: {{ .Values.keda.replicasMax }}
+  pollingInterval: 10
+  triggers:
+    - type: metrics-api
+      authenticationRef: {name: "{{ .Release.Name }}"}
+      metadata:
+        url: {{ include "nodes.url" . }}/v1/groups/{{ .Values.keda.group }}
+        authMode: bearer
+        valueLocation: backlog.runnable
+        targetValue: {{ .Values.keda.eventsPerInstance | int | quote }}
+{{- end }}

@@ -1,0 +1,43 @@
+# Required. The image of your program.
+image: ""
+# By default, the command of the image runs.
+command: []
+# The version of your program, which `tidings status` shows.
+version: unknown
+replicas: 2
+
+# As in a project file: `instance` for Rust, and `http` for Python and TypeScript.
+protocol: instance
+# The path of a readiness probe on port 8080. A program in Rust has /readyz by default.
+ready: ""
+
+# The release of the chart `tidings`. By default, it is in the namespace of this release.
+nodes:
+  release: tidings
+  namespace: ""
+
+keda:
+  # If you name a group, KEDA 2 chooses the number of instances by its backlog.
+  group: ""
+  # The first instance creates the group. After that, 0 is possible for a service without routes or tasks.
+  replicasMin: 1
+  replicasMax: 10
+  # A value above the number of workers in an instance tolerates a short queue.
+  eventsPerInstance: 100
+
+# Set no limit on CPU: a throttled instance can miss its member lease.
+resources:
+  requests: {cpu: 100m, memory: 64Mi}
+
+# At least 10 s more than the setting node.drain_timeout.
+terminationGracePeriodSeconds: 30
+
+# These values are added to each pod, and have the form that Kubernetes gives them.
+# For example, `env: [{name: TIDINGS_LOG__FORMAT, value: json}]` changes a setting.
+env: []
+volumes: []
+volumeMounts: []
+imagePullSecrets: []
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
