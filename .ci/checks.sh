@@ -50,7 +50,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python)
+    programs+=(../../tools/cli/templates/python ../../../packaging)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )
@@ -73,8 +73,15 @@ test_libraries() {
     TIDINGS_BIN=$binary check npm test --silent --workspace tidings
 }
 
-# Packages the crates that are published.
-package() {
+# Packages the crates that are published, and builds each from its package with the oldest Rust that we promise.
+package() (
+    oldest=$(grep -m1 '^rust-version = ' Cargo.toml | cut -d'"' -f2)
+    rust=$TEST_TOOLS/rust-$oldest
+    [ -x "$rust/bin/cargo" ] || micromamba create --quiet --yes --prefix "$rust" --channel conda-forge "rust=$oldest" || return
+    # Cargo takes a version for immutable, so in a used folder it could build against the packages of an earlier run.
+    target=$(mktemp -d "$TEST_TOOLS/package.XXXXXX") && trap 'rm -rf "$target"' EXIT
     mapfile -t packages < <(git grep -l '^publish = true' -- '*/Cargo.toml' | xargs grep -hm1 '^name = ' | cut -d'"' -f2)
-    cargo package --locked --quiet --no-verify --allow-dirty "${packages[@]/#/--package=}"
-}
+    # The system's compiler builds the C code, so it must also link.
+    RUSTC=$rust/bin/rustc RUSTFLAGS="-C linker=cc" \
+        "$rust/bin/cargo" package --locked --quiet --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
+)
