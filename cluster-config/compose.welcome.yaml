@@ -1,5 +1,5 @@
 # A service that runs as instances, beside the nodes of compose.yaml. It is a project of its own, so it starts,
-# scales and stops without the nodes. docs/compose.md makes its credential.
+# scales and stops without the nodes. docs/operations/compose.md makes its credential.
 name: welcome
 
 services:

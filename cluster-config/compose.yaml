@@ -1,4 +1,4 @@
-# Three nodes on one machine, each in a container of its own. docs/compose.md shows how to start them.
+# Three nodes on one machine, each in a container of its own. docs/operations/compose.md shows how to start them.
 name: tidings
 
 x-settings: &settings

@@ -484,7 +484,7 @@ fn stray_files_are_not_checked() {
     let top = top.join(format!("tidy-checkout-{}", std::process::id()));
     let own = [
         "README.md",
-        "docs/http.md",
+        "docs/reference/http.md",
         "runtime/storage/log/Cargo.toml",
         "runtime/storage/log/src/lib.rs",
     ];

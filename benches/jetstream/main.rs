@@ -4,7 +4,7 @@
 //! cargo bench -p tidings-benches --features nats --bench jetstream -- compare [NODES] | counter | fleet
 //! ```
 //!
-//! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/comparison.md`
+//! `nats-server` must be on the `PATH`. The program starts itself for every other role. `docs/reference/comparison.md`
 //! describes the method and has the results.
 #![allow(clippy::print_stdout, reason = "the results are its output")]
 #![allow(

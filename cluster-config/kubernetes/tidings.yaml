@@ -1,4 +1,4 @@
-# Three nodes. Needs Kubernetes 1.30. docs/kubernetes.md lists the secrets to make first.
+# Three nodes. Needs Kubernetes 1.30. docs/operations/kubernetes.md lists the secrets to make first.
 
 # Gives each pod a name, such as tidings-1.tidings, under which the other nodes find it. The name
 # tidings has the addresses of all pods, and service instances connect to each of them.

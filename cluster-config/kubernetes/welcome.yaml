@@ -1,4 +1,4 @@
-# A service that runs as instances: pods without a volume, an id or a vote. docs/kubernetes.md makes its secret.
+# A service that runs as instances: pods without a volume, an id or a vote. docs/operations/kubernetes.md makes its secret.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# Scrapes the nodes of tidings, and loads the alert rules. docs/monitoring.md explains both.
+# Scrapes the nodes of tidings, and loads the alert rules. docs/operations/monitoring.md explains both.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

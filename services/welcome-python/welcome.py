@@ -1,4 +1,4 @@
-"""A service in Python that greets every new user. docs/python.md explains how to run it."""
+"""A service in Python that greets every new user. docs/start/python.md explains how to run it."""
 
 import tidings
 

@@ -1,4 +1,4 @@
-// A service in TypeScript that greets every new user. docs/typescript.md explains how to run it.
+// A service in TypeScript that greets every new user. docs/start/typescript.md explains how to run it.
 
 import { event, run, service } from "tidings";
 import { z } from "zod";

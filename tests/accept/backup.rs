@@ -1,4 +1,4 @@
-//! Backups, recoveries, retention and scrubbing, with the commands of `docs/backup.md`.
+//! Backups, recoveries, retention and scrubbing, with the commands of `docs/operations/backup.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::harness::*;
 
-const PAGE: &str = include_str!("../../docs/backup.md");
+const PAGE: &str = include_str!("../../docs/operations/backup.md");
 const SECTIONS: [&str; 4] =
     ["Back up", "Restore a backup", "Recover from one surviving node", "Keep events"];
 const PATIENCE: std::time::Duration = secs(120);

@@ -111,7 +111,7 @@ fn certificates_are_made_and_shown() {
     assert_eq!(certs(&folder, "show .tidings/certs/n3").json()[0], made[2]);
 }
 
-/// The steps under "Certificates" in docs/cluster.md, and a machine with only its own certificate.
+/// The steps under "Certificates" in docs/operations/cluster.md, and a machine with only its own certificate.
 #[test]
 fn certificates_are_renewed_and_get_a_new_authority() {
     let folder = Folder::new();

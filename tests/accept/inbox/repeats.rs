@@ -1,6 +1,6 @@
 //! Every way in which an event comes again, and every way in which a new event looks like an old one.
 //!
-//! Each case compares the inbox, the plain SQL of `docs/inbox.md`, and a service without an inbox.
+//! Each case compares the inbox, the plain SQL of `docs/recipes/inbox.md`, and a service without an inbox.
 
 use serde_json::{Value, json};
 use tidings::api::JSON;
@@ -10,7 +10,7 @@ use crate::harness::*;
 use crate::postgres::Postgres;
 
 fn all_services(postgres: &Postgres) -> Ledger {
-    let page = text_of(in_repository("docs/inbox.md"));
+    let page = text_of(in_repository("docs/recipes/inbox.md"));
     let (_, section) = page.split_once("## Other drivers").unwrap();
     let sql = section.split("```").find_map(|block| block.strip_prefix("sql\n")).unwrap();
     let variables = vec![

@@ -161,7 +161,7 @@ fn rows_in_the_manner_of_debezium_are_refused() {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn the_documented_sql_publishes_refused_rows_again() {
-    let mut blocks = include_str!("../../../docs/outbox.md").split("```");
+    let mut blocks = include_str!("../../../docs/recipes/outbox.md").split("```");
     let again = blocks.find(|block| block.contains("with refused as")).unwrap();
     let mut shop = Shop::with_settings("topics = ['other']");
     shop.sql(&insert_all(1..=3));

@@ -108,7 +108,7 @@ pub struct ProblemInfo {
     /// 5: publishing is unavailable. 4: a service handles nothing. 3: a node is down or a service
     /// too slow. 2: something waits for an operator. 1: worth a look.
     pub severity: u8,
-    /// The kind of problem, for programs, such as `node_down`. `docs/http.md` lists all kinds.
+    /// The kind of problem, for programs, such as `node_down`. `docs/reference/http.md` lists all kinds.
     pub kind: String,
     /// `notifications is failing`.
     pub title: String,

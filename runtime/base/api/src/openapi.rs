@@ -99,7 +99,7 @@ impl Document {
         self.require_written_fields::<OverviewInfo>(&overview);
         self.describe_untyped_parts();
         let about = "The HTTP API of a tidings node. Every node of a cluster answers every request. \
-                     docs/http.md explains the details.";
+                     docs/reference/http.md explains the details.";
         let token = "The token of the node, or the secret of a credential. A node without a token needs neither.";
         let error = json!({"application/problem+json": {"schema": problem}});
         let mut document = json!({

@@ -1,7 +1,7 @@
 //! The route table: the method, the path, the permission and the types of every route of a node.
 //!
 //! To add a route, add a row. The compiler then asks for a handler with these types in the gateway's `routes.rs`,
-//! and clients can send `Name::request(..)`. Run `cargo openapi`, and explain the route in `docs/http.md`.
+//! and clients can send `Name::request(..)`. Run `cargo openapi`, and explain the route in `docs/reference/http.md`.
 
 use bytes::Bytes;
 use http::Method;

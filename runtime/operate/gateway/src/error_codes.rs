@@ -104,7 +104,7 @@ codes! {
     BAD_PATH = "T0209" 400 Never "invalid path parameter"
         "correct the part of the path that the detail names";
     NO_ROUTE = "T0210" 404 Never "route not found"
-        "docs/http.md lists all routes";
+        "docs/reference/http.md lists all routes";
     METHOD = "T0211" 405 Never "method not allowed"
         "use a method that the allow header lists";
     NO_TOKEN = "T0212" 401 Never "missing or invalid token"
@@ -187,7 +187,7 @@ mod tests {
     /// The HTTP reference lists every code with its title.
     #[test]
     fn codes_are_documented() {
-        let reference = include_str!("../../../../docs/http.md");
+        let reference = include_str!("../../../../docs/reference/http.md");
         for row in ALL {
             let is_row = |line: &&str| line.starts_with(&format!("| {} |", row.code));
             let line = reference.lines().find(is_row).unwrap_or_default();

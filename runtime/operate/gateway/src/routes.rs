@@ -324,10 +324,10 @@ mod tests {
     /// The HTTP reference has every route, and no route that does not exist.
     #[test]
     fn routes_are_documented() {
-        let reference = include_str!("../../../../docs/http.md");
+        let reference = include_str!("../../../../docs/reference/http.md");
         for pattern in Route::ALL.iter().map(|route| route.pattern()) {
             let is_route = |text: &str| text.split(['`', ' ', '?']).any(|word| word == pattern);
-            assert!(reference.lines().any(is_route), "{pattern} is not in docs/http.md");
+            assert!(reference.lines().any(is_route), "{pattern} is not in docs/reference/http.md");
         }
         for (method, rest) in reference.split('`').filter_map(|code| code.split_once(" /v1/")) {
             let path = format!("/v1/{}", rest.split('?').next().unwrap());

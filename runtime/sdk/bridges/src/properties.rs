@@ -1,4 +1,4 @@
-//! The guarantees of each broker, from which `docs/bridges.md` and the acceptance checks follow.
+//! The guarantees of each broker, from which `docs/recipes/bridges.md` and the acceptance checks follow.
 
 /// The guarantees in which brokers differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,10 @@ mod tests {
                 BrokerProperties::of(scheme).unwrap();
             let cells = [order, replay, deduplication].map(|has| if has { "yes" } else { "no" });
             let row = format!("| {name} | {} |", cells.join(" | "));
-            assert!(include_str!("../../../../docs/bridges.md").contains(&row), "missing: {row}");
+            assert!(
+                include_str!("../../../../docs/recipes/bridges.md").contains(&row),
+                "missing: {row}"
+            );
         }
     }
 }

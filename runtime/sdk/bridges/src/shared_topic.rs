@@ -90,7 +90,7 @@ impl SharedTopic {
         if !key.is_empty() && expected != found {
             received.refuse(format!(
                 "the key belongs to partition {expected} of {}, but the message is in partition {found}; \
-                 docs/cells.md says how publishers choose a partition",
+                 docs/operations/cells.md says how publishers choose a partition",
                 self.cell.n_partitions,
             ));
         }

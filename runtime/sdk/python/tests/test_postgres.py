@@ -460,7 +460,7 @@ async def test_a_service_that_cannot_commit_once_is_refused(sources: Sources) ->
 async def test_the_code_of_the_page_works(
     server: Server, tidings_node: StartNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page = (ROOT / "docs/inbox.md").read_text()
+    page = (ROOT / "docs/recipes/inbox.md").read_text()
     for name, code in re.findall(r"```python\n# (.*?)\n(.*?)```", page, re.DOTALL):
         (tmp_path / name).write_text(code)
     monkeypatch.syspath_prepend(tmp_path)

@@ -1,4 +1,4 @@
-"""Whole programs, most of which are the code of docs/python.md."""
+"""Whole programs, most of which are the code of docs/start/python.md."""
 
 import asyncio
 import re
@@ -16,7 +16,7 @@ from support import until
 
 from tidings.testing import StartNode
 
-PAGE = Path(__file__).parents[4] / "docs/python.md"
+PAGE = Path(__file__).parents[4] / "docs/start/python.md"
 
 FORKS = """
 import os, sys, tidings

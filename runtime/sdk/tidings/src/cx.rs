@@ -127,7 +127,7 @@ impl Cx {
     }
 
     /// Takes the events that this call has emitted so far, as rows that you insert in your own transaction. The ack
-    /// then does not publish them. This is for an inbox with a driver such as sqlx; see `docs/inbox.md`.
+    /// then does not publish them. This is for an inbox with a driver such as sqlx; see `docs/recipes/inbox.md`.
     ///
     /// # Errors
     /// A fatal failure in the cases that [`emit`](Self::emit) lists.

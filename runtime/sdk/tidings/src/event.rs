@@ -90,7 +90,7 @@ pub trait Event: Sized + Send + Sync + 'static {
     ///
     /// A service registers the schemas of the types that it handles when it starts, and the schema of a type
     /// that it publishes with its first event. Nodes then refuse wrong events from HTTP clients and bridges.
-    /// `docs/events.md` has the rules.
+    /// `docs/concepts/events.md` has the rules.
     fn schema() -> Option<String> {
         None
     }

@@ -58,7 +58,7 @@
 //! # }
 //! ```
 //!
-//! `docs/guide.md` in the repository leads from here to tests and deploys. The folder `examples` has
+//! `docs/start/rust.md` in the repository leads from here to tests and deploys. The folder `examples` has
 //! small complete services.
 //!
 //! # Delivery semantics
@@ -187,22 +187,22 @@ pub mod prelude;
 
 /// The tests compile and run the code of the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/guide.md")]
+#[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
 
 /// They also run the chapter on events.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/events.md")]
+#[doc = include_str!("../../../../docs/concepts/events.md")]
 struct Events;
 
 /// And the page on replies.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/replies.md")]
+#[doc = include_str!("../../../../docs/recipes/replies.md")]
 struct Replies;
 
 /// They compile the page on the inbox.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/inbox.md")]
+#[doc = include_str!("../../../../docs/recipes/inbox.md")]
 struct Inbox;
 
 #[cfg(feature = "http")]

@@ -1,7 +1,7 @@
 //! Exports the spans `publish TOPIC` and `process TOPIC` with OpenTelemetry.
 //!
 //! A program with the feature `otel` needs no code for that: set `OTEL_EXPORTER_OTLP_ENDPOINT`, such as
-//! `http://localhost:4318`. Without that variable, no span is created. `docs/tracing.md` describes the spans.
+//! `http://localhost:4318`. Without that variable, no span is created. `docs/recipes/tracing.md` describes the spans.
 
 mod http_client;
 mod sampling;

@@ -1,6 +1,6 @@
 //! Events as rows of the table `tidings.outbox`, for any driver of PostgreSQL.
 //!
-//! The feature `postgres` inserts these rows for you. For other drivers, such as sqlx, `docs/inbox.md` has the SQL.
+//! The feature `postgres` inserts these rows for you. For other drivers, such as sqlx, `docs/recipes/inbox.md` has the SQL.
 
 use std::time::{Duration, SystemTime};
 

@@ -121,7 +121,7 @@ impl<S> Plan<S> {
     ///
     /// The database needs the tables of `tidings outbox sql`, and a relay if a handler emits. While it lacks them or is
     /// down, events wait without using attempts, and `tidings status` names the cause. After a serialization failure or a
-    /// deadlock, the handler runs again at once, up to four times. `docs/inbox.md` in the repository has an example.
+    /// deadlock, the handler runs again at once, up to four times. `docs/recipes/inbox.md` in the repository has an example.
     ///
     /// Keyed state, batches and broadcasts are a [`PlanError::BesideDatabase`](crate::service::PlanError::BesideDatabase).
     #[cfg(feature = "postgres")]

@@ -2,7 +2,7 @@
 //!
 //! [`Plan::database`](crate::plan::Plan::database) runs each handler in a transaction that takes effect once.
 //! [`Publisher::publish_within`](crate::publish::Publisher::publish_within) publishes with a transaction of your own.
-//! `docs/inbox.md` in the repository has the recipe.
+//! `docs/recipes/inbox.md` in the repository has the recipe.
 
 mod connector;
 mod error;

@@ -54,7 +54,7 @@ pub struct Published<T = &'static str> {
     /// offset belongs to that event. In JSON, this is `"duplicate": true`, or absent.
     #[serde(rename = "duplicate", skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
-    /// The number of the cell whose services handle the event, if that is not this cell. See `docs/cells.md`.
+    /// The number of the cell whose services handle the event, if that is not this cell. See `docs/operations/cells.md`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_cell: Option<u16>,
 }

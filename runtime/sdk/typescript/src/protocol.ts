@@ -1,4 +1,4 @@
-// The JSON of leases, reports and events, as docs/http.md describes it.
+// The JSON of leases, reports and events, as docs/reference/http.md describes it.
 
 import type { Json } from "./json.js";
 

@@ -1,4 +1,4 @@
-// Compiles the code of docs/typescript.md and runs it.
+// Compiles the code of docs/start/typescript.md and runs it.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -8,7 +8,7 @@ import { testNode } from "tidings/testing";
 import { compilePage, execute, until } from "./support.mts";
 
 test("the code of the first page compiles and works", async (t) => {
-  const cwd = await compilePage(t, "typescript.md");
+  const cwd = await compilePage(t, "start/typescript.md");
   const node = await testNode();
   t.after(() => node.stop());
   const env = {

@@ -357,8 +357,8 @@ test("a service that cannot commit once is refused", () => {
   assert.throws(() => postgres(new pg.Client()), /takes a Pool/);
 });
 
-slowTest("the code of docs/inbox.md compiles and works", async (t) => {
-  const cwd = await compilePage(t, "inbox.md");
+slowTest("the code of docs/recipes/inbox.md compiles and works", async (t) => {
+  const cwd = await compilePage(t, "recipes/inbox.md");
   await server.run("create table payments (order_id text, cents int)");
   const { PATH, TIDINGS_BIN } = process.env;
   const env = { PATH, TIDINGS_BIN, DATABASE_URL: server.url };

@@ -148,7 +148,10 @@ impl From<LaunchError> for CliError {
                 ("T0607", format!("see `{logs}`; `{down}` stops all nodes"))
             }
             LaunchError::Project { .. } => {
-                return Self::Usage { what, help: "docs/project.md describes the project file" };
+                return Self::Usage {
+                    what,
+                    help: "docs/recipes/project.md describes the project file",
+                };
             }
             LaunchError::NoService { .. } => {
                 return Self::Usage { what, help: "`tidings ps` lists the instances" };

@@ -101,7 +101,7 @@ pub fn not_started(error: Error) -> CliError {
             "start it with the settings of its cluster: `tidings serve --config FILE`",
         ),
         Error::Start(StartError::Cell(_)) => {
-            (ConfigError::EXIT, "T0114", "docs/cells.md explains the settings")
+            (ConfigError::EXIT, "T0114", "docs/operations/cells.md explains the settings")
         }
         Error::Start(StartError::StoredHere { .. }) => {
             (ConfigError::EXIT, "T0114", "choose a new directory with --data")
@@ -117,9 +117,11 @@ pub fn not_started(error: Error) -> CliError {
         Error::Bridge { .. } | Error::Broker { .. } => (
             ConfigError::EXIT,
             "T0113",
-            "docs/bridges.md, docs/outbox.md and docs/webhooks.md explain the settings and the features",
+            "docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md explain the settings and the features",
         ),
-        Error::Tracing(_) => (ConfigError::EXIT, "T0110", "docs/tracing.md explains the variables"),
+        Error::Tracing(_) => {
+            (ConfigError::EXIT, "T0110", "docs/recipes/tracing.md explains the variables")
+        }
         Error::Http(error) if error.is_configuration() => {
             (ConfigError::EXIT, error.code(), "run `tidings config show` to see where it was set")
         }

@@ -1,6 +1,6 @@
 //! The project file, which lists the programs of a system and the number of their instances.
 //!
-//! `docs/project.md` describes its keys.
+//! `docs/recipes/project.md` describes its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -162,7 +162,7 @@ fn damaged(name: &str, node: &NodeReport) -> Option<ProblemInfo> {
             4,
             "No other node has a copy. Keep this node running, because it may not start again, and try a backup \
              now: it still reads a store whose file was deleted. Keep the data directory and check the disk. \
-             docs/node-gone.md says how to go on, with a backup or without the damaged events.",
+             docs/operations/node-gone.md says how to go on, with a backup or without the damaged events.",
             "tidings group ls".to_owned(),
         ),
     };
@@ -265,7 +265,8 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
     let renew = "Without a valid certificate, the node cannot start or connect again. Renew it with \
                  `tidings certs dev --renew` or your own authority; the node reads new files by \
                  itself.";
-    let change = "Change to a new authority, as described under Certificates in docs/cluster.md.";
+    let change =
+        "Change to a new authority, as described under Certificates in docs/operations/cluster.md.";
     let own = expiry("certificate", "certificate", CERTIFICATE, renew, status.own_expires_ms);
     let authority = expiry(
         "authority",

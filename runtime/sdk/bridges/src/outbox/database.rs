@@ -43,7 +43,7 @@ pub(super) enum DatabaseError {
     Request(#[from] tokio_postgres::Error),
     #[error(
         "the database belongs to [outbox.{0}], and another name would publish its rows again. Use that name. If \
-         this database is a copy for a new purpose, see docs/outbox.md"
+         this database is a copy for a new purpose, see docs/recipes/outbox.md"
     )]
     OtherRelay(String),
     #[error(

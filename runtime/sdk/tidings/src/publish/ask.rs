@@ -156,7 +156,7 @@ impl Publisher {
     /// ```
     ///
     /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer for ten minutes.
-    /// `docs/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
+    /// `docs/recipes/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
     /// [broadcast](crate::plan::Plan::broadcast) service is asked in this process.
     ///
     /// # Errors

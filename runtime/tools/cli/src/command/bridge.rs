@@ -36,7 +36,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             let bridges = client.call(ListBridges::request()).await?;
             output.list(&bridges, &HEADER, cells)?;
             if bridges.is_empty() {
-                output.hint("no bridges: docs/bridges.md, docs/outbox.md and docs/webhooks.md say how to configure them");
+                output.hint("no bridges: docs/recipes/bridges.md, docs/recipes/outbox.md and docs/recipes/webhooks.md say how to configure them");
             } else {
                 output.next(&["tidings bridge show NAME"]);
             }

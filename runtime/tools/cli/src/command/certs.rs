@@ -77,7 +77,9 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
                 authority.join(AUTHORITY_KEY).display()
             ));
             match renew || cluster.is_some() {
-                true => output.hint("\"Certificates\" in docs/cluster.md says how to install them"),
+                true => output.hint(
+                    "\"Certificates\" in docs/operations/cluster.md says how to install them",
+                ),
                 false => output.next_here(&["tidings serve --config FILE --node 1"]),
             }
             Ok(())

@@ -83,7 +83,7 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
             "broadcast services read their topics again; their positions were left out ({groups})"
         ));
     }
-    output.hint("offsets after this state are used again for new events; docs/backup.md shows how to grow to three nodes");
+    output.hint("offsets after this state are used again for new events; docs/operations/backup.md shows how to grow to three nodes");
     let serve = format!("tidings serve --data {}", shell_quote(&dir.display().to_string()));
     // `tidings up` continues with the data of a lone node only in this place.
     let up = dir.ends_with(".tidings").then_some("tidings up -n 3");

@@ -262,7 +262,7 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
         what: format!("not compatible: {n_breaking} breaking, {n_unknown} unknown{affected}"),
         help: match n_breaking {
             0 => "an unknown result may be safe: check its reason yourself",
-            _ => "publish a breaking change as a new version of the type; docs/events.md shows how",
+            _ => "publish a breaking change as a new version of the type; docs/concepts/events.md shows how",
         }
         .to_owned(),
     })
