@@ -58,7 +58,7 @@
 //! # }
 //! ```
 //!
-//! `docs/start/rust.md` in the repository leads from here to tests and deploys. The folder `examples` has
+//! `docs/start/rust.md` in the repository leads from here to tests and state. The folder `examples` has
 //! small complete services.
 //!
 //! # Delivery semantics
@@ -189,6 +189,26 @@ pub mod prelude;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
+
+/// They cover the recipe for repeated events.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/idempotency.md")]
+struct Idempotency;
+
+/// They cover the recipe for deploys.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/deploy.md")]
+struct Deploy;
+
+/// They cover the recipe for queries.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/queries.md")]
+struct Queries;
+
+/// They cover the recipe for connections.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/connections.md")]
+struct Connections;
 
 /// They also run the chapter on events.
 #[cfg(doctest)]
