@@ -270,22 +270,76 @@ fn architecture_names_what_exists() {
     tell(&format!("architecture: {} paths", paths.len()), &wrong);
 }
 
-/// The pages of the crates explain designs by linking to files, so a file that moves must take its links along.
+/// A file that moves, or a heading that changes, must take its links along.
 #[test]
-fn crate_pages_link_to_what_exists() {
+fn pages_link_to_what_exists() {
     let (mut wrong, mut n_links) = (Vec::new(), 0);
-    let pages = crate_folders().into_iter().map(|folder| root().join(folder).join("README.md"));
-    for page in pages.filter(|page| page.exists()).chain([root().join("ARCHITECTURE.md")]) {
+    let mut anchors_by_page = BTreeMap::new();
+    for page in checked_files(&root(), "md") {
         let name = from_root(&page);
-        for rest in read(&name).split("](").skip(1).filter(|rest| !rest.starts_with("http")) {
-            let target = rest.split([')', '#']).next().unwrap_or_default();
+        let text = prose(&read(&name));
+        let links = ["](", "src=\"", "srcset=\""].iter().flat_map(|it| text.split(it).skip(1));
+        let links = links.filter_map(|rest| rest.split([')', '"']).next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { page.clone() } else { page.with_file_name(path) };
+            // A folder is shown with its README.
+            let shown = if target.is_dir() { target.join("README.md") } else { target.clone() };
+            let mut has_anchor = |page| {
+                anchors_by_page
+                    .entry(from_root(page))
+                    .or_insert_with_key(|it| anchors(&read(it)))
+                    .contains(anchor)
+            };
             n_links += 1;
-            if !page.with_file_name(target).exists() {
-                wrong.push(format!("{name} links to {target}, which does not exist"));
+            if !(target.exists() && (anchor.is_empty() || has_anchor(&shown))) {
+                wrong.push(format!("{name} links to {link}, which does not exist"));
             }
         }
     }
-    tell(&format!("pages of crates: {n_links} links"), &wrong);
+    tell(&format!("pages: {n_links} links"), &wrong);
+}
+
+/// A page without its fenced code.
+fn prose(page: &str) -> String {
+    page.split("```").step_by(2).collect()
+}
+
+/// The anchors that GitHub and mdBook give to the headings of a page.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let anchor = |heading: &str| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        words.replace(|c: char| !c.is_alphanumeric() && !"-_".contains(c), "")
+    };
+    prose(page).lines().filter(|line| line.starts_with('#')).map(anchor).collect()
+}
+
+/// mdBook leaves out a page that its table of contents lacks, and only mdBook hides the lines of Rust that begin
+/// with `#`. Errors and comments name pages by their paths.
+#[test]
+fn book_is_complete() {
+    let (contents, mut wrong) = (read("docs/SUMMARY.md"), Vec::new());
+    let pages: Vec<_> = checked_files(&root(), "md").iter().map(|page| from_root(page)).collect();
+    for page in pages.iter().filter_map(|page| page.strip_prefix("docs/")) {
+        if page != "SUMMARY.md" && !contents.contains(&format!("]({page})")) {
+            wrong.push(format!("docs/SUMMARY.md lacks {page}"));
+        }
+        let text = read(&format!("docs/{page}"));
+        if text.split("```").any(|code| code.starts_with("rust") && code.contains("\n# ")) {
+            wrong.push(format!("docs/{page} has an example with hidden lines"));
+        }
+    }
+    let kinds = ["rs", "toml", "yaml", "js"].into_iter().chain(SCRIPTS);
+    for name in kinds.flat_map(|kind| checked_files(&root(), kind)).map(|file| from_root(&file)) {
+        for rest in read(&name).split("docs/").skip(1) {
+            let after = rest.trim_start_matches(|c: char| c.is_alphanumeric() || "/-".contains(c));
+            let page = format!("docs/{}.md", rest.strip_suffix(after).unwrap_or_default());
+            if after.starts_with(".md") && !pages.contains(&page) {
+                wrong.push(format!("{name} names {page}, which does not exist"));
+            }
+        }
+    }
+    tell("book: all pages are listed", &wrong);
 }
 
 /// The packages of all languages are released together.
@@ -422,7 +476,8 @@ fn settings_are_documented() {
             let parts: Vec<_> = name.split("__").collect();
             let is_of_bridge = matches!(*parts, [table @ ("TIDINGS_BRIDGE" | "TIDINGS_OUTBOX" | "TIDINGS_WEBHOOK"), _, key, ..]
                 if variables.contains(&format!("{table}__{key}")));
-            if name != "TIDINGS_" && !variables.contains(name) && !is_of_bridge {
+            let is_option = name.starts_with("TIDINGS_BROKER__OPTIONS__");
+            if name != "TIDINGS_" && !variables.contains(name) && !is_of_bridge && !is_option {
                 wrong.push(format!("{}: {name} does not exist", path.display()));
             }
         }
