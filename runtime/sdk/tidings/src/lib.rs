@@ -58,7 +58,7 @@
 //! # }
 //! ```
 //!
-//! `docs/guide.md` in the repository leads from here to tests and deploys. The folder `examples` has
+//! `docs/start/rust.md` in the repository leads from here to tests and state. The folder `examples` has
 //! small complete services.
 //!
 //! # Delivery semantics
@@ -187,22 +187,42 @@ pub mod prelude;
 
 /// The tests compile and run the code of the guide.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/guide.md")]
+#[doc = include_str!("../../../../docs/start/rust.md")]
 struct Guide;
+
+/// They cover the recipe for repeated events.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/idempotency.md")]
+struct Idempotency;
+
+/// They cover the recipe for deploys.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/deploy.md")]
+struct Deploy;
+
+/// They cover the recipe for queries.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/queries.md")]
+struct Queries;
+
+/// They cover the recipe for connections.
+#[cfg(doctest)]
+#[doc = include_str!("../../../../docs/recipes/connections.md")]
+struct Connections;
 
 /// They also run the chapter on events.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/events.md")]
+#[doc = include_str!("../../../../docs/concepts/events.md")]
 struct Events;
 
 /// And the page on replies.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/replies.md")]
+#[doc = include_str!("../../../../docs/recipes/replies.md")]
 struct Replies;
 
 /// They compile the page on the inbox.
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/inbox.md")]
+#[doc = include_str!("../../../../docs/recipes/inbox.md")]
 struct Inbox;
 
 #[cfg(feature = "http")]
