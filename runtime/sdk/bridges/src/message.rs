@@ -150,6 +150,7 @@ impl Received {
     }
 
     /// Keeps the message from becoming an event. The first reason counts.
+    #[cfg(feature = "_client")]
     pub(crate) fn refuse(&mut self, reason: String) {
         self.error.get_or_insert(reason);
     }
