@@ -74,6 +74,10 @@ pub(super) async fn read_dead_letters(
     while next < n_copied {
         let query = PageQuery::forwards(next, PAGE_EVENTS);
         let page = client.call(ReadEvents::request(DEAD_LETTERS, &query)).await?;
+        // The bridge also counts the duplicates that the topic has dropped.
+        if page.events.is_empty() {
+            break;
+        }
         for event in &page.events {
             let Some((offset, seen)) = dead_letter(group, event) else { continue };
             // Another process can have given it up again.
