@@ -169,11 +169,8 @@ impl<W: Writer> Handler for Worker<W> {
                 let mut sent = match sender.bridge.cell {
                     Some(cell) => sender.send_stamped((cell, node), &batch).await,
                     None => {
-                        sender
-                            .send_messages(
-                                batch.iter().map(|it| sender.message(&it.event)).collect(),
-                            )
-                            .await
+                        let plain: Vec<_> = batch.iter().map(|it| it.event.clone()).collect();
+                        sender.send(&plain).await
                     }
                 };
                 sender.report(&batch, &sent);
@@ -254,13 +251,11 @@ impl<W: Writer> Sender<W> {
     }
 
     /// Returns a result for each event.
-    #[cfg(any(test, feature = "nats", feature = "kafka"))]
     pub(crate) async fn send(&mut self, batch: &[Event]) -> Vec<Result<Stored, BrokerError>> {
-        self.send_messages(batch.iter().map(|event| self.message(event)).collect()).await
-    }
-
-    fn message(&self, event: &Event) -> Message {
-        Message::of(&event.as_new(), &self.bridge.config.topic, &W::BINDING)
+        let topic = &self.bridge.config.topic;
+        let messages =
+            batch.iter().map(|it| Message::of(&it.as_new(), topic, &W::BINDING)).collect();
+        self.send_messages(messages).await
     }
 
     /// Sends the events of a cell to the partitions of their keys. Events beyond the window of stamps have to wait.
@@ -269,8 +264,7 @@ impl<W: Writer> Sender<W> {
         (cell, node): (Cell, &NodeHandle),
         batch: &[Delivery],
     ) -> Vec<Result<Stored, BrokerError>> {
-        let unchecked =
-            "it waits until the reader of this cell has checked the partitions at the broker";
+        let unchecked = "the sender waits until the reader of this cell has checked the partitions at the broker";
         let stamps = stamps_for(&self.bridge, node, batch).await.map_err(|it| it.to_string());
         let stamps = match stamps.and_then(|it| it.ok_or_else(|| unchecked.to_owned())) {
             Ok(stamps) => stamps,
