@@ -114,7 +114,8 @@ impl FixedConsumer {
             let other: BaseConsumer = self.config.clone().set("group.id", group).create()?;
             if self.committed(&other, n_partitions)?.iter().any(|(_, offset)| offset.is_some()) {
                 return Ok(Some(format!(
-                    "{conflict}; if that is over, delete the topic {topic}, or the group {group}"
+                    "{conflict}; check broker.cell. Only if that cluster is gone for good, delete its group \
+                     {group} of the topic {topic}"
                 )));
             }
         }
