@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::Method;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_api::routes::Route;
@@ -26,7 +26,7 @@ use crate::caller::Caller;
 use crate::error_codes;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
-use crate::limits::COMMAND_BYTES_MAX;
+use crate::limits::{BODY_BYTES_MAX, COMMAND_BYTES_MAX};
 use crate::params::{demand_json, query};
 use crate::problem::Problem;
 
@@ -65,19 +65,19 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     request: Request,
     answer: impl FnOnce(Request) -> F,
 ) -> Result<Response, Problem> {
-    let (node, (head, mut body)) = (api.handle(), request.into_parts());
+    let (node, (head, body)) = (api.handle(), request.into_parts());
     let in_query: BTreeMap<String, String> = query(&head.uri)?;
     let in_query = in_query.into_iter().filter(|(name, _)| is_recorded(name));
     let mut arguments: Arguments = in_query.map(|(name, text)| (name, text.into())).collect();
-    let _memory;
+    let (caller, identity) = (Caller::of(&head.extensions), Identity::of(&head.extensions));
+    // Every body is read here, so that a client cannot delay its change beyond the last check of its credential.
+    let bytes_max = if route == Route::EditDeadLetter { BODY_BYTES_MAX } else { COMMAND_BYTES_MAX };
+    let body = api.read_body(&caller, body, bytes_max).await?;
     // The handler refuses other content types.
     if has_settings_in_body(route) && demand_json(&head.headers).is_ok() {
-        let caller = Caller::of(&head.extensions);
-        let read = api.read_body(&caller, body, COMMAND_BYTES_MAX).await?;
-        arguments.extend(caller.parse(node, read.bytes.len(), || fields_of(&read.bytes)).await?);
-        (body, _memory) = (read.bytes.clone().into(), read);
+        arguments.extend(caller.parse(node, body.bytes.len(), || fields_of(&body.bytes)).await?);
     }
-    let request = Request::from_parts(head, body);
+    let request = Request::from_parts(head, body.bytes.clone().into());
     if is_dry_run(route, &arguments) {
         return Ok(answer(request).await);
     }
@@ -92,7 +92,12 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
             stored => stored.map_err(not_recorded)?,
         }
     }
-    let response = answer(request).await;
+    let response = if caller.is_still(&identity, node) {
+        answer(request).await
+    } else {
+        let detail = "the credential was changed or revoked during this request";
+        Problem::new(error_codes::FORBIDDEN, detail).into_response()
+    };
     try_to_store(node, AuditRecord { status: Some(response.status().as_u16()), ..record }).await;
     Ok(response)
 }

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::error_codes;
 use crate::event_request::EventRequest;
+use crate::identity::Identity;
 use crate::limits::{BRIEF_PARSE_BYTES_MAX, CHECK_TIMEOUT};
 use crate::problem::Problem;
 
@@ -60,13 +61,19 @@ impl Caller {
         }
     }
 
+    /// Whether its credential is still valid, and has the permissions with which the request was admitted.
+    pub(crate) fn is_still(&self, identity: &Identity, node: &NodeHandle) -> bool {
+        let Some(secret) = self.sent_secret() else { return true };
+        node.authenticate(secret).is_some_and(|it| it.permissions == identity.permissions)
+    }
+
     /// Cancels `waiting` with the caller's credential. It must change nothing, because the response says so.
     pub(crate) async fn until_revoked<T>(
         &self,
         node: &NodeHandle,
         waiting: impl Future<Output = T>,
     ) -> Result<T, Problem> {
-        let Self::Service(secret) = self else { return Ok(waiting.await) };
+        let Some(secret) = self.sent_secret() else { return Ok(waiting.await) };
         tokio::select! {
             biased;
             done = waiting => Ok(done),

@@ -181,7 +181,7 @@ impl Viewer {
         mut sender: http_body_util::channel::Sender<Bytes, axum::Error>,
     ) {
         let (mut next, mut previous, identity) = (None, String::new(), &self.identity);
-        while ticks.changed().await.is_ok() && self.has_same_permissions() {
+        while ticks.changed().await.is_ok() && self.caller.is_still(identity, &self.node) {
             let Some((mut tick, overview)) = ticks.borrow_and_update().clone() else { return };
             if !identity.can_read_all() {
                 let conceal = || {
@@ -195,11 +195,6 @@ impl Viewer {
                 return;
             }
         }
-    }
-
-    fn has_same_permissions(&self) -> bool {
-        let Some(secret) = self.caller.sent_secret() else { return true };
-        self.node.authenticate(secret).is_some_and(|it| it.permissions == self.identity.permissions)
     }
 }
 

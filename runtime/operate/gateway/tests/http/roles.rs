@@ -1,6 +1,6 @@
 //! Each role may use exactly its routes, and sees exactly its data, also through a node that forwards the request.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 
 use axum::Router;
 use serde_json::{Value, json};
@@ -284,6 +284,39 @@ fn a_live_stream_ends_with_its_role() {
         assert_eq!(bob.ask(&node, request, body).status, 200);
         assert!(ticks.nth(30).is_none(), "{request}");
     }
+}
+
+/// Otherwise an administrator who always keeps one request open could never be locked out.
+#[test]
+fn a_request_that_holds_back_its_body_does_not_outlive_its_role() {
+    let node = served();
+    let bob = Person::new(&node, "bob", "admin", None);
+    let lower = r#"{"consume":{},"publish":[],"role":"viewer"}"#;
+    let heir = r#"{"name":"heir","role":"admin"}"#;
+    let begin = |name, request: &str| {
+        let headers = Person::new(&node, name, "admin", None).headers;
+        let (mut stream, n_bytes) = (node.connect(), heir.len());
+        let wait = "connection: close\r\nexpect: 100-continue\r\n";
+        write!(stream, "{request} HTTP/1.1\r\n{wait}content-length: {n_bytes}\r\n{headers}\r\n")
+            .unwrap();
+        let mut admitted = [0; 25];
+        stream.read_exact(&mut admitted).unwrap();
+        assert_eq!(&admitted, b"HTTP/1.1 100 Continue\r\n\r\n");
+        stream
+    };
+    for (name, request) in
+        [("ann", "POST /v1/credentials"), ("cy", "PUT /v1/groups/mail/state?key=k")]
+    {
+        let mut stream = begin(name, request);
+        let change = format!("PUT /v1/credentials/{name}/permissions");
+        assert_eq!(bob.ask(&node, &change, lower).status, 200);
+        stream.write_all(heir.as_bytes()).unwrap();
+        assert_eq!(Answer::read(&mut stream).status, 403, "{request}");
+    }
+    let mut stream = begin("dan", "POST /v1/credentials");
+    assert_eq!(bob.ask(&node, "DELETE /v1/credentials/dan", "").status, 200);
+    assert_eq!(Answer::read(&mut stream).status, 401);
+    assert_eq!(node.get("/v1/credentials/heir").status, 404);
 }
 
 #[test]
