@@ -13,6 +13,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tidings_api::routes::Route;
 use tidings_api::{AuditRecord, time_text};
+use tidings_cloudevents::percent;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::credential::Role;
@@ -36,6 +37,8 @@ const RECORDED: &str = "age all bytes compact consume cron dead_letter_bytes del
     publish_rate role since state_bytes successor to topic topics type until where zone";
 /// The bytes of all arguments in one record.
 const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
+/// Parsers refuse deeply nested JSON, so readers would skip the record.
+const ARGUMENT_DEPTH_MAX: usize = 8;
 const TARGET_CHARS_MAX: usize = 600;
 /// How long a request waits for a record that is no condition for its change.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -159,7 +162,9 @@ fn describe(
     // The id of an event often has its key in it.
     let names = segments.filter(|(own, _)| own.starts_with('{') && *own != "{id}").map(|it| it.1);
     let created = arguments.remove("name");
-    let names: Vec<_> = names.chain(created.as_ref().and_then(Value::as_str)).collect();
+    let names = names.map(|name| percent::decode(name).unwrap_or_else(|| name.to_owned()));
+    let names: Vec<_> =
+        names.chain(created.as_ref().and_then(Value::as_str).map(str::to_owned)).collect();
     cut(&mut arguments);
     AuditRecord {
         request: node.publisher().new_id(now_ms, &mut [0; ID_BYTES]).to_owned(),
@@ -181,10 +186,16 @@ fn cut(arguments: &mut Arguments) {
     let mut all_bytes = 0;
     for (n_bytes, value) in values {
         all_bytes += n_bytes;
-        if ARGUMENTS_BYTES_MAX < all_bytes {
+        if ARGUMENTS_BYTES_MAX < all_bytes || ARGUMENT_DEPTH_MAX < depth(value) {
             *value = format!("({n_bytes} bytes)").into();
         }
     }
+}
+
+fn depth(value: &Value) -> usize {
+    let items = value.as_array().into_iter().flatten();
+    let fields = value.as_object().into_iter().flat_map(|it| it.values());
+    1 + items.chain(fields).map(depth).max().unwrap_or(0)
 }
 
 /// `pause group` for `PauseGroup`.

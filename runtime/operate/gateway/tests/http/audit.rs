@@ -125,3 +125,14 @@ fn not_even_an_administrator_can_write_or_shorten_the_audit_topic() {
     assert_eq!(events[0], first);
     assert!(events.as_array().unwrap().iter().all(|event| event["type"] != "forged"));
 }
+
+#[test]
+fn neither_escapes_nor_deep_json_disguise_a_record() {
+    let node = served();
+    let ann = Person::new(&node, "ann", "admin", None);
+    let deep = format!(r#"{{"role":{}{}}}"#, "[".repeat(126), "]".repeat(126));
+    assert_eq!(ann.ask(&node, "POST /v1/groups/%6dail/pause", &deep).status, 422);
+    let found = records(&node, "ann", false);
+    assert_eq!(found[0]["target"], "mail");
+    assert_eq!(found[0]["arguments"], json!({"role": "(252 bytes)"}));
+}
