@@ -42,6 +42,8 @@ pub enum Share {
     WaitingCalls,
     /// The cron schedules of its groups.
     Schedules,
+    /// The audit records of its recent changes at one node. This limit is fixed.
+    AuditBytes,
 }
 
 /// The use of a resource, in the unit of that resource.
@@ -91,6 +93,7 @@ impl Share {
             | Self::StateReads
             | Self::WaitingRequests
             | Self::WaitingCalls
+            | Self::AuditBytes
             | Self::PublishRate => RetryClass::SameRequest,
         }
     }
@@ -124,6 +127,7 @@ impl fmt::Display for Share {
             Self::PublishRate => "published events per second",
             Self::WaitingRequests => "requests that wait for a reply",
             Self::WaitingCalls => "calls that wait for a handler",
+            Self::AuditBytes => "bytes of recent audit records",
         })
     }
 }

@@ -40,6 +40,8 @@ const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
 /// Parsers refuse deeply nested JSON, so readers would skip the record.
 const ARGUMENT_DEPTH_MAX: usize = 8;
 const TARGET_CHARS_MAX: usize = 600;
+/// About the bytes that the event of a record takes besides its payload.
+const RECORD_OVERHEAD_BYTES: usize = 128;
 /// How long a request waits for a record that is no condition for its change.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -61,7 +63,8 @@ pub(crate) fn is_change(route: Route, request: &Request) -> bool {
 /// Lets `answer` carry out a change, between its two records.
 ///
 /// # Errors
-/// If the request is unreadable, or its first record cannot be stored. Nothing was done.
+/// If the request is unreadable, its credential has caused too many records, or its first record cannot be stored.
+/// Nothing was done.
 pub(crate) async fn recorded<F: Future<Output = Response>>(
     api: &Api,
     route: Route,
@@ -85,6 +88,11 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
         return Ok(answer(request).await);
     }
     let record = describe(node, route, &request, arguments);
+    // Administrators have no share, so they can always revoke a credential.
+    if let Some(credential) = caller.credential() {
+        let n_bytes = 2 * (to_json(&record).len() + RECORD_OVERHEAD_BYTES);
+        node.shares().count_audit(credential, n_bytes as u32)?;
+    }
     if matches!(route, Route::ContinueWithout | Route::DrainNode) {
         // These must also work while the cluster can store nothing.
         try_to_store(node, record.clone()).await;
@@ -204,8 +212,12 @@ fn in_words(route: Route) -> String {
     format!("{route:?}").chars().flat_map(spaced).skip(1).collect()
 }
 
+fn to_json(record: &AuditRecord) -> String {
+    serde_json::to_string(record).expect("a record is always JSON")
+}
+
 async fn store(node: &NodeHandle, record: &AuditRecord) -> Result<(), CommandError> {
-    let json = serde_json::to_string(record).expect("a record is always JSON");
+    let json = to_json(record);
     let stored = node.append_audit(record.kind(), json.as_bytes()).await;
     stored.inspect_err(|error| warn!(%error, record = json, "the audit topic may lack this record"))
 }

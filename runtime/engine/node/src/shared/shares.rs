@@ -10,6 +10,10 @@ use tokio::time::Instant;
 
 /// For how long a refusal is reported.
 const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(300);
+/// The audit records that a credential may cause at once. A paced redrive has records for each of its steps.
+pub const AUDIT_BYTES_MAX: u32 = 64 << 20;
+/// After this time it may cause one more byte, which makes about 1 MiB in a day.
+const AUDIT_TIME_PER_BYTE: Duration = Duration::from_millis(80);
 
 /// Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +28,8 @@ struct Inner {
     n_held_by_all: BTreeMap<Share, usize>,
     /// The latest refusal and its time.
     refusals: BTreeMap<Account, (ShareExceeded, Instant)>,
+    /// When each credential has its whole allowance of audit records again.
+    audit_restored_at: BTreeMap<CredentialName, Instant>,
 }
 
 type Account = (CredentialName, Share);
@@ -58,6 +64,30 @@ impl Shares {
         self.lock().refusals.insert((credential, exceeded.share), (exceeded, Instant::now()));
     }
 
+    /// Counts audit records. Nobody can delete them, so the allowance returns only with time.
+    ///
+    /// # Errors
+    /// If the credential has too little allowance left. Nothing is counted, and the refusal is noted for operators.
+    pub fn count_audit(
+        &self,
+        credential: &CredentialName,
+        n_bytes: u32,
+    ) -> Result<(), ShareExceeded> {
+        let Inner { audit_restored_at, refusals, .. } = &mut *self.lock();
+        let now = Instant::now();
+        audit_restored_at.retain(|_, at| now < *at);
+        let before = audit_restored_at.get(credential).copied().unwrap_or(now);
+        let restored_at = before + AUDIT_TIME_PER_BYTE * n_bytes;
+        if now + AUDIT_TIME_PER_BYTE * AUDIT_BYTES_MAX < restored_at {
+            let exceeded =
+                ShareExceeded { share: Share::AuditBytes, limit: AUDIT_BYTES_MAX.into() };
+            refusals.insert((credential.clone(), exceeded.share), (exceeded, now));
+            return Err(exceeded);
+        }
+        audit_restored_at.insert(credential.clone(), restored_at);
+        Ok(())
+    }
+
     /// The recent refusals of the credentials that still exist.
     pub(crate) fn refusals(
         &self,
@@ -80,7 +110,7 @@ impl Reservation {
     /// # Errors
     /// If all reservations of the credential together would exceed its share. The refusal is noted for operators.
     pub fn grow(&mut self, n_added: usize) -> Result<(), ShareExceeded> {
-        let Inner { n_held, n_held_by_all, refusals } = &mut *self.shares.lock();
+        let Inner { n_held, n_held_by_all, refusals, .. } = &mut *self.shares.lock();
         let (share, n_own) =
             (self.account.1, n_held.get(&self.account).copied().unwrap_or_default());
         let n_all = n_held_by_all.entry(share).or_default();
@@ -104,5 +134,26 @@ impl Drop for Reservation {
         {
             n_held.insert(account, n_own - self.n_held);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_allowance_of_audit_records_returns_slowly_and_cannot_be_saved_up() {
+        let (shares, bob) = (Shares::default(), CredentialName::new("bob").unwrap());
+        let day = Duration::from_secs(24 * 3_600);
+        for (waited, n_bytes) in
+            [(day, AUDIT_BYTES_MAX), (day, 1_080_000), (day * 200, AUDIT_BYTES_MAX)]
+        {
+            advance(waited).await;
+            shares.count_audit(&bob, n_bytes + 1).unwrap_err();
+            shares.count_audit(&bob, n_bytes).unwrap();
+        }
+        assert_eq!(shares.refusals(|_| true).len(), 1);
     }
 }

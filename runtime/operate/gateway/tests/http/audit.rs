@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 use tidings_api::routes::Route;
+use tidings_node::shared::shares::AUDIT_BYTES_MAX;
 use tidings_types::layout::command::Command;
-use tidings_types::name::TopicName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::retention::{Retention, TopicRetention};
 
 use crate::common::{Served, pause};
@@ -135,4 +136,22 @@ fn neither_escapes_nor_deep_json_disguise_a_record() {
     let found = records(&node, "ann", false);
     assert_eq!(found[0]["target"], "mail");
     assert_eq!(found[0]["arguments"], json!({"role": "(252 bytes)"}));
+}
+
+#[test]
+fn a_team_that_floods_the_audit_topic_stops_only_its_own_changes() {
+    let node = served();
+    let people = [("ann", "admin"), ("bob", "team"), ("cy", "team")];
+    let [ann, bob, cy] =
+        people.map(|(name, role)| Person::new(&node, name, role, Some(("mail", "users"))));
+    for name in ["ann", "bob"] {
+        let name = CredentialName::new(name).unwrap();
+        node.admin.node().shares().count_audit(&name, AUDIT_BYTES_MAX - 20_000).unwrap();
+    }
+    let large = json!({"age": "x".repeat(8_000)}).to_string();
+    for (person, expected) in [(&bob, [422, 429]), (&ann, [422, 422]), (&cy, [422, 422])] {
+        let statuses = [(); 2].map(|()| person.ask(&node, "PUT /v1/topics/users", &large).status);
+        assert_eq!(statuses, expected);
+    }
+    assert_eq!(records(&node, "bob", false).len(), 1);
 }
