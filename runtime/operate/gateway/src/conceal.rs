@@ -9,6 +9,7 @@ use tidings_api::{
     GroupDeliveryInfo, GroupInfo, IncidentInfo, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
     ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
+use tidings_node::shared::bridge_status::bridge_group;
 use tidings_node::telemetry::observer::IncidentKind;
 
 use crate::identity::Identity;
@@ -121,7 +122,7 @@ impl Conceal for InstanceInfo {
 
 impl Conceal for BridgeInfo {
     fn conceal(&mut self, from: &Identity) {
-        if !from.can_read_group(&format!("bridge.{}", self.name)) {
+        if !from.can_read_group(&bridge_group(&self.name)) {
             hide(&mut self.last_error);
         }
     }
@@ -194,4 +195,46 @@ fn hide_event(event: &mut EventInfo) {
 
 fn hidden_data() -> Option<Box<RawValue>> {
     to_raw_value(HIDDEN).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The tests over HTTP do not provoke these errors.
+    #[test]
+    fn only_their_team_sees_the_errors_of_bridges_breakers_and_unreadable_states() {
+        let failure = json!({"type": "a", "events": 1, "last_error": "Zoe", "since": ""});
+        let member = json!({"node": "n1", "failing": [failure], "removals": 0});
+        let workers = json!({"node": "n1", "state": "", "workers": 1, "running": 1, "undecodable": [failure]});
+        let group = json!({
+            "name": "mail",
+            "reason": "Zoe",
+            "unavailable": "Zoe",
+            "workers_by_node": [workers],
+            "backlog": {"circuit_breakers": [failure], "unhealthy_members": [member]},
+            "keyed_state": {"unreadable": {"keys": 1, "event": "users@0", "error": "Zoe"}},
+        });
+        let overview = json!({
+            "time_ms": 0, "problems": [], "nodes": [], "topics": [],
+            "groups": [group],
+            "bridges": [{"name": "crm", "last_error": "Zoe"}],
+        });
+        let overview: OverviewInfo = serde_json::from_value(overview).unwrap();
+        for (role, consume, n_shown) in [
+            ("viewer", json!({}), 0),
+            ("team", json!({"crm": []}), 0),
+            ("team", json!({"bridge.crm": []}), 1),
+            ("team", json!({"mail": []}), 6),
+            ("reader", json!({}), 7),
+        ] {
+            let permissions = json!({"role": role, "consume": consume, "publish": []});
+            let permissions = serde_json::from_value(permissions).unwrap();
+            let shown = overview.clone().shown_to(&Identity { name: None, permissions });
+            let shown = serde_json::to_string(&shown).unwrap();
+            assert_eq!(shown.matches("Zoe").count(), n_shown, "{role} {consume}: {shown}");
+        }
+    }
 }
