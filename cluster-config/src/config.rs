@@ -19,12 +19,15 @@ use crate::value::{self, SettingValue};
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 /// Default HTTP port of a node.
+#[doc(hidden)]
 pub const HTTP_PORT_DEFAULT: u16 = 7270;
 
 /// The usual port of `instances.listen`.
+#[doc(hidden)]
 pub const INSTANCES_PORT_DEFAULT: u16 = 7272;
 
 /// Default HTTP port of a node with this port for other nodes: the port before it.
+#[doc(hidden)]
 pub const fn http_port(cluster_port: u16) -> u16 {
     // 0 would mean any free port, which no client could know.
     if cluster_port > 1 { cluster_port - 1 } else { 1 }
@@ -34,6 +37,7 @@ pub const fn http_port(cluster_port: u16) -> u16 {
 /// configuration file, so it contains the secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct Config {
     /// Where the nodes listen for instances: `host:port`, with commas. If it is set, this process is a service
     /// instance and no node.
@@ -56,20 +60,25 @@ pub struct Config {
     pub log: LogConfig,
     pub broker: BrokerConfig,
     /// Settings of the commands that talk to a node.
+    #[doc(hidden)]
     pub client: ClientConfig,
     /// The bridges, by name.
     #[serde(rename = "bridge", skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
     pub bridges: BTreeMap<String, BridgeConfig>,
     /// The outboxes, by name.
     #[serde(rename = "outbox", skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
     pub outboxes: BTreeMap<String, OutboxConfig>,
     /// The webhooks, by name.
     #[serde(rename = "webhook", skip_serializing_if = "BTreeMap::is_empty")]
+    #[doc(hidden)]
     pub webhooks: BTreeMap<String, WebhookConfig>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct NodeConfig {
     /// Id in the cluster; the name of node 1 is `n1`.
     #[serde(with = "value")]
@@ -89,6 +98,7 @@ pub struct NodeConfig {
 /// The nodes that start together, and how they know each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ClusterConfig {
     /// The address, `host:port`, at which each node listens for other nodes, including this node's
     /// address. Empty: a lone node.
@@ -106,6 +116,7 @@ pub struct ClusterConfig {
     pub certs: PathBuf,
 }
 
+#[doc(hidden)]
 impl ClusterConfig {
     /// Where this node listens for the other nodes: `host:port`.
     pub fn own_address(&self, node: NodeId) -> Option<&str> {
@@ -117,6 +128,7 @@ impl ClusterConfig {
 /// The port on which a node admits service instances.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct InstancesConfig {
     /// `None`: the node admits no instances. All nodes of a cluster must listen, or none.
     #[serde(with = "value")]
@@ -126,6 +138,7 @@ pub struct InstancesConfig {
 /// The HTTP API of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct HttpConfig {
     /// Address to listen on; addresses other than loopback need a token.
     #[serde(with = "value")]
@@ -146,6 +159,7 @@ pub struct HttpConfig {
     pub routes_listen: Option<SocketAddr>,
 }
 
+#[doc(hidden)]
 impl HttpConfig {
     /// Whether the API is served with TLS.
     pub fn has_tls(&self) -> bool {
@@ -156,6 +170,7 @@ impl HttpConfig {
 /// The Raft replica of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct ReplicaConfig {
     #[serde(with = "value")]
     pub timeouts: TimeoutProfile,
@@ -163,6 +178,7 @@ pub struct ReplicaConfig {
 
 /// Heartbeat and election timeouts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum TimeoutProfile {
     /// A follower starts an election after 500 to 1000 ms without a heartbeat.
     #[default]
@@ -188,6 +204,7 @@ impl SettingValue for TimeoutProfile {
 /// Delivery of events to the groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct DeliveryConfig {
     /// Memory of the leader for events that wait for a worker or are being handled, over all groups.
     #[serde(with = "value")]
@@ -197,6 +214,7 @@ pub struct DeliveryConfig {
 /// How long events are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct RetentionConfig {
     /// Older events may be deleted.
     #[serde(with = "value")]
@@ -219,6 +237,7 @@ pub struct RetentionConfig {
 /// Logging of the process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct LogConfig {
     /// A level, or directives such as `info,tidings_node=debug`.
     pub level: String,
@@ -230,6 +249,7 @@ pub struct LogConfig {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum LogFormat {
     /// For people.
     #[default]
@@ -255,6 +275,7 @@ impl SettingValue for LogFormat {
 /// Settings of commands that talk to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[doc(hidden)]
 pub struct ClientConfig {
     /// URLs of nodes, with commas; empty: the nodes of this configuration.
     pub server: String,
@@ -271,6 +292,7 @@ pub struct ClientConfig {
 /// A broker that stores some of the topics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct BrokerConfig {
     /// The broker's servers, separated by commas; empty if there is no broker.
     pub url: String,
@@ -293,6 +315,7 @@ pub struct BrokerConfig {
     pub options: BTreeMap<String, Secret>,
 }
 
+#[doc(hidden)]
 impl BrokerConfig {
     /// The cell; `None` if the setting is empty or invalid.
     pub fn cell(&self) -> Option<Cell> {
@@ -314,6 +337,7 @@ impl BrokerConfig {
 /// Copies events between a topic and another broker.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[doc(hidden)]
 pub struct BridgeConfig {
     /// Servers of the broker, with commas.
     pub url: String,
@@ -354,6 +378,7 @@ impl BridgeConfig {
 /// Publishes the rows that services insert into the outbox of a PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[doc(hidden)]
 pub struct OutboxConfig {
     /// The URL of the database, as libpq reads it.
     pub url: Secret,
@@ -377,6 +402,7 @@ pub struct OutboxConfig {
 /// Sends events to a URL, as signed HTTP requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[doc(hidden)]
 pub struct WebhookConfig {
     /// The receiver. Its user, path and query can hold credentials.
     pub url: Secret,
@@ -415,6 +441,7 @@ pub struct WebhookConfig {
 
 /// The first event that a new webhook sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum WebhookStart {
     /// The next event that is published.
     Now,
@@ -436,6 +463,7 @@ impl SettingValue for WebhookStart {
     }
 }
 
+#[doc(hidden)]
 impl Config {
     /// The kind and the name of each table that a node runs as a bridge, such as `("webhook", "crm")`.
     pub fn bridge_tables(&self) -> impl Iterator<Item = (&'static str, &str)> {

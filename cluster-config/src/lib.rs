@@ -9,22 +9,30 @@
 //! an unknown key the most similar one. `reference.toml` describes all settings for users.
 //!
 //! This is the only crate that reads environment variables.
+//!
+//! `tidings::config` exports the items that are not hidden, so they must change only compatibly.
 
 // In dependency order: each module uses only the modules above it.
+#[doc(hidden)]
 pub mod quantity;
 
+#[doc(hidden)]
 pub mod nodes;
 
 mod value;
 
 pub mod config;
 
+#[doc(hidden)]
 pub mod file;
 
+#[doc(hidden)]
 pub mod key;
 
+#[doc(hidden)]
 pub mod origin;
 
+#[doc(hidden)]
 pub mod error;
 
 mod source;
@@ -33,8 +41,11 @@ mod validate;
 
 mod validate_bridges;
 
+#[doc(hidden)]
 pub mod load;
 
+#[doc(hidden)]
 pub mod otel;
 
+#[doc(hidden)]
 pub use load::load;

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use tidings::config::config::Config;
+use tidings::config::Config;
 use tidings::prelude::*;
 use tidings_stock::grpc::proto::stock_client::StockClient;
 use tidings_stock::grpc::proto::{GetLevelRequest, RestockRequest};

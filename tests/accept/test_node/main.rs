@@ -36,8 +36,8 @@ use std::time::{Duration, SystemTime};
 use tidings::axum::http::StatusCode;
 use tidings::axum::routing::post;
 use tidings::axum::{Router, extract};
-use tidings::config::load::{Options, load};
 use tidings::prelude::*;
+use tidings_config::load::{Options, load};
 use tidings_types::seam::noise;
 
 fn main() -> tidings::Result<()> {

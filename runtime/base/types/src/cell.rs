@@ -143,6 +143,7 @@ fn murmur2(key: &[u8]) -> u32 {
 /// A request that only the owner of a key can answer has reached another cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 #[error("the key belongs to cell {owner}, and this is cell {asked}; ask cell {owner}")]
+#[non_exhaustive]
 pub struct ForeignKey {
     /// The number of the cell that owns the key, from 1.
     pub owner: u16,

@@ -19,6 +19,11 @@
 //! ```
 //!
 //! The `README.md` of this crate explains how cells and topics at a broker work.
+//!
+//! # Stability
+//!
+//! The trait [`Bridges`] and the features without a leading underscore follow semantic versioning, with the same
+//! promise and the same version as the crate `tidings`. Hidden items may change in any version.
 
 // In reading order.
 mod properties;
@@ -100,6 +105,7 @@ use tidings_config::config::{BridgeConfig, BrokerConfig, OutboxConfig, WebhookCo
 use tidings_node::lifecycle::node::Extensible;
 use tidings_node::service::ServiceSpec;
 
+#[doc(hidden)]
 pub use crate::properties::BrokerProperties;
 
 /// Adds the configured bridges to a node, and the broker that stores some of its topics.

@@ -93,6 +93,20 @@
 //! - `postgres`: the inbox and the outbox of a service that owns a PostgreSQL database.
 //! - `projection`: read models in a redb file, with each event applied exactly once.
 //! - `testkit`: `TestNode`, for tests only.
+//!
+//! # Stability
+//!
+//! The items in this documentation follow semantic versioning as Cargo reads it: a program that compiles with
+//! 0.1.0 compiles with every 0.1.x. A compatible version may add settings, fields and variants to the types that are
+//! marked `#[non_exhaustive]`. The promise has these limits:
+//!
+//! - Hidden items serve the derive macro and the `tidings` command. They may change in any version, as may all
+//!   `tidings-*` crates except `tidings-bridges`.
+//! - Some errors contain a cause whose type this crate does not export. Use such a cause only through `Display`
+//!   and `Debug`. The texts of errors may change.
+//! - The dead letters of the testkit have the fields of the HTTP API, which you may read. Their type has no
+//!   stable name.
+//! - The traits in [`handler`] describe the functions that a plan accepts. Do not implement them yourself.
 // The other crates are internal and need no docs on every item.
 #![warn(missing_docs)]
 
@@ -163,15 +177,18 @@ pub mod query;
 
 pub mod error;
 
+pub mod config;
+
 #[cfg(feature = "otel")]
 pub mod otel;
 
 pub mod logging;
 
+#[doc(hidden)]
 pub mod signals;
 
 #[cfg(feature = "http")]
-pub mod http;
+mod http;
 
 mod instance;
 
@@ -235,4 +252,6 @@ pub use redb;
 pub use tidings_derive::Event;
 pub use tidings_types::offset::Offset;
 pub use tidings_types::retry::RetryClass;
-pub use {tidings_api as api, tidings_config as config};
+
+#[doc(hidden)]
+pub use tidings_api as api;

@@ -20,6 +20,7 @@ const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
 ///
 /// # Errors
 /// A text that names the invalid directive.
+#[doc(hidden)]
 pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
     let subscriber = tracing_subscriber::registry().with(filter(directives)?);
     #[cfg(feature = "otel")]
@@ -32,8 +33,8 @@ pub fn start(directives: &str, format: LogFormat) -> Result<(), String> {
     let lines = if io::stderr().is_terminal() { lines } else { lines.with_ansi(false) };
     // Fails only if the program has set up its own logging meanwhile.
     let _ = match format {
-        LogFormat::Text => LazySpans::new(subscriber.with(lines)).try_init(),
         LogFormat::Json => LazySpans::new(subscriber.with(lines.json())).try_init(),
+        _ => LazySpans::new(subscriber.with(lines)).try_init(),
     };
     Ok(())
 }

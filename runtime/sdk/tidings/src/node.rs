@@ -76,8 +76,7 @@ impl Node {
     /// # Errors
     /// [`Error::Config`] if the configuration is invalid. It names the setting and its source.
     pub fn from_env() -> Result<Self> {
-        let loaded = tidings_config::load(tidings_config::load::Options::default())?;
-        Ok(Self::with(loaded.config))
+        crate::config::from_env().map(Self::with)
     }
 
     /// Uses this configuration.
@@ -338,7 +337,8 @@ async fn start_node(
     services: Vec<ServiceSpec>,
     extensions: Vec<Extension>,
 ) -> Result<(RunningNode, Arc<Admin>)> {
-    let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within } = config.retention;
+    let RetentionConfig { age, bytes, idle_group, archive_after, wipe_within, .. } =
+        config.retention;
     let node = config.node.id;
     let cluster = &config.cluster;
     let cluster = cluster.own_address(node).map(|address| ClusterOptions {
@@ -370,6 +370,7 @@ async fn start_node(
     Ok((node, admin))
 }
 
+#[doc(hidden)]
 impl Extensible for Node {
     type Config = Config;
     type Error = Error;

@@ -12,8 +12,11 @@ mod publish;
 mod tls;
 pub(crate) mod transaction;
 
+#[doc(hidden)]
 pub use connector::Connector;
-pub use error::{Error, describe};
+pub use error::Error;
+#[doc(hidden)]
+pub use error::describe;
 pub use pool::{Isolation, Postgres};
 pub use {deadpool_postgres, tokio_postgres};
 

@@ -41,6 +41,7 @@ pub use wait::{Position, WaitError};
 ///
 /// `T` is the text of the topic's name. Only [`Publisher::publish_raw`] needs a `String`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
 pub struct Published<T = &'static str> {
     /// Id of the event.
     pub id: EventId,
@@ -61,6 +62,7 @@ pub struct Published<T = &'static str> {
 
 /// Id and time of an event that is published later.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Scheduled {
     /// Id of the event.
     pub id: EventId,

@@ -414,6 +414,7 @@ impl TestNode {
     }
 
     /// The internal test node, for commands without an API call.
+    #[doc(hidden)]
     pub const fn core(&self) -> &TestCore {
         &self.core
     }

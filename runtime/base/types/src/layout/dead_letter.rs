@@ -54,6 +54,7 @@ pub struct DeadLetterRow {
 
 /// Why an event became a dead letter. The order is persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum DeadReason {
     /// The handler returned a fatal error.
     Fatal,

@@ -54,10 +54,17 @@ impl Delivery {
 
 /// Why an event becomes a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct FinalError {
     pub reason: DeadReason,
     /// Text of the last error; empty if it is not known any more.
     pub message: String,
+}
+
+impl FinalError {
+    pub const fn new(reason: DeadReason, message: String) -> Self {
+        Self { reason, message }
+    }
 }
 
 impl fmt::Display for FinalError {

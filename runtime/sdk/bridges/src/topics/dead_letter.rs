@@ -49,7 +49,7 @@ pub(super) fn add_to(
 
 /// The dead letter for the broker of a copy that an operator gives up.
 pub(super) fn forced(event: &Event, forced: &DeadLetter) -> Event {
-    let error = FinalError { reason: forced.reason, message: forced.message.clone() };
+    let error = FinalError::new(forced.reason, forced.message.clone());
     let section = encode(forced.topic, event, (forced.attempts, Some(&error)), 0);
     only_event(section).expect("it was just encoded")
 }

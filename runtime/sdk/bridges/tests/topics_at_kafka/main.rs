@@ -11,11 +11,11 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tempfile::TempDir;
 use tidings::api::BridgeInfo;
-use tidings::config::config::{BridgeConfig, Config, Secret};
 use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_admin::NodeInternals;
 use tidings_bridges::Bridges;
+use tidings_config::config::{BridgeConfig, Config, Secret};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 

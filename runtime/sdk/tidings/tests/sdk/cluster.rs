@@ -194,8 +194,10 @@ async fn an_id_is_stored_once_through_any_process() {
     assert_eq!((first.id.as_str(), first.is_duplicate), ("order-0", false));
     cluster.crash(leader).await;
     cluster.leader().await;
+    let mut duplicate = first.clone();
+    duplicate.is_duplicate = true;
     for node in cluster.running() {
-        assert_eq!(node.publish(order(0)).await, Published { is_duplicate: true, ..first.clone() });
+        assert_eq!(node.publish(order(0)).await, duplicate);
     }
 
     let credential = cluster.create_credential("shop", &[], &["orders"]).await;

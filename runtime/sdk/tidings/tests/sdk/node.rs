@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tidings::axum::Router;
 use tidings::axum::http::StatusCode;
 use tidings::axum::routing::post;
-use tidings::config::config::Config;
+use tidings::config::Config;
 use tidings::prelude::*;
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
