@@ -6,6 +6,7 @@ mod examples;
 mod faults;
 #[cfg(feature = "http")]
 mod node;
+mod reexports;
 mod replies;
 mod schedules;
 mod services;
