@@ -73,6 +73,9 @@ pub enum WaitReason {
     PoisonEvent,
     /// The event is read from the log again, or waits for free memory to be read.
     Read,
+    /// A newer version has sent a reason that this version does not know.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The reason why events wait.
@@ -169,6 +172,7 @@ impl WaitReason {
             Self::StateLimit => "state_limit",
             Self::PoisonEvent => "poison_event",
             Self::Read => "read",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -193,6 +197,7 @@ impl WaitInfo {
                 "a turn to run alone with all nodes up, after a process crashed"
             }
             WaitReason::Read => "a read from the log",
+            WaitReason::Unknown => "something that only a newer version knows",
         };
         Self { reason, kind: kind.map(str::to_owned), topic: None, text: text.to_owned() }
     }

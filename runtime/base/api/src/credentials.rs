@@ -18,13 +18,23 @@ pub struct CredentialInfo {
     /// In JSON, the fields `consume`, `publish`, `publish_rate` and `role`.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
-    pub permissions: Permissions,
+    pub permissions: PermissionsInfo,
     /// When its newest secret was made, RFC 3339.
     pub issued_at: String,
     /// Until when the secret from before the last rotation is valid, RFC 3339. `None` if it is not valid.
     pub old_secret_expires_at: Option<String>,
     /// The number of open instances that use it, including lost instances.
     pub instances: u64,
+}
+
+/// [`Permissions`] in a response. The role is a text, because a newer node may know more roles.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PermissionsInfo {
+    pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
+    pub publish: BTreeSet<TopicPattern>,
+    pub publish_rate: Option<NonZeroU32>,
+    #[serde(default)]
+    pub role: String,
 }
 
 /// The sender of a request.
@@ -35,7 +45,7 @@ pub struct CallerInfo {
     pub name: Option<String>,
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
-    pub permissions: Permissions,
+    pub permissions: PermissionsInfo,
 }
 
 /// A credential with its new secret. The cluster does not store the secret, so it is shown only once.
@@ -118,5 +128,19 @@ impl NewCredential {
 impl From<Permissions> for NewPermissions {
     fn from(Permissions { consume, publish, publish_rate, role }: Permissions) -> Self {
         Self { consume, publish, publish_rate, role }
+    }
+}
+
+impl From<Permissions> for PermissionsInfo {
+    fn from(Permissions { consume, publish, publish_rate, role }: Permissions) -> Self {
+        Self { consume, publish, publish_rate, role: role.to_string() }
+    }
+}
+
+impl PermissionsInfo {
+    /// `None` if this version does not know the role.
+    pub fn parse(self) -> Option<Permissions> {
+        let Self { consume, publish, publish_rate, role } = self;
+        Some(Permissions { consume, publish, publish_rate, role: role.parse().ok()? })
     }
 }

@@ -382,6 +382,7 @@ pub enum SettledAs {
     /// No attempt is remembered, and the program that runs the group now has no handler for its type.
     ProbablyIgnored,
     /// No successful attempt is remembered. It may also have been discarded, or passed by a seek.
+    #[serde(other)]
     Unknown,
 }
 

@@ -54,6 +54,9 @@ pub enum InstanceState {
     Draining,
     /// It has no link to the leader. After a minute in this state it is closed.
     Lost,
+    /// A newer version has sent a state that this version does not know.
+    #[serde(other)]
+    Unknown,
 }
 
 /// One service of an instance.
@@ -76,6 +79,7 @@ impl InstanceState {
             Self::Ready => "ready",
             Self::Draining => "draining",
             Self::Lost => "lost",
+            Self::Unknown => "unknown",
         }
     }
 }

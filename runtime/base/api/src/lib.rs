@@ -3,6 +3,18 @@
 //! The gateway, the client and the OpenAPI document are all built from this crate, and the command line and Rust
 //! programs report with its types. Scripts rely on them: fields are added and never renamed. After a change, also of
 //! a doc comment, run `cargo openapi`. The crate depends on no part of a node, so that a client can use it alone.
+//!
+//! # Two versions at once
+//!
+//! Commands and nodes of neighbouring versions read each other's JSON, and nodes pass requests on to each other.
+//!
+//! - A request type denies unknown fields. A new field is optional and has `skip_serializing_if`, so that an older
+//!   node refuses only the requests that use it. If the field is absent, its stored value must stay: an older command
+//!   writes back only the fields that it knows.
+//! - A response type ignores unknown fields. A new field has `#[serde(default)]`.
+//! - In a response, a set of values that may grow is a `String`, or an enum with a `#[serde(other)]` variant.
+//!
+//! The rules for responses also hold for the JSON that nodes and instances send each other.
 
 mod audit;
 mod backlog;
@@ -34,6 +46,8 @@ mod state;
 mod test_mode;
 mod text;
 mod topics;
+#[cfg(test)]
+mod versions_test;
 
 pub use audit::*;
 pub use backlog::*;

@@ -83,6 +83,7 @@ pub enum RequestOutcome {
     /// The event is not settled yet. Repeat the request with the same id to wait again.
     Pending,
     /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
+    #[serde(other)]
     Unavailable,
 }
 

@@ -120,7 +120,7 @@ fn describe(state: &StateMachine, name: &CredentialName, wall_ms: u64) -> Option
     let old_expires_ms = previous.map(|old| old.expires_ms).filter(|&at_ms| wall_ms < at_ms);
     Some(CredentialInfo {
         name: name.to_string(),
-        permissions: permissions.clone(),
+        permissions: permissions.clone().into(),
         issued_at: time_text(*issued_ms),
         old_secret_expires_at: old_expires_ms.map(time_text),
         instances: state.instances().filter(|(_, it)| it.credential.as_ref() == Some(name)).count()

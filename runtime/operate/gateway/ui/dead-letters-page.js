@@ -91,7 +91,7 @@ function classView(list, chosen) {
     { key: JSON.stringify([group, reason, message]) },
     h(
       'header',
-      h('b', message || REASONS[reason]),
+      h('b', message || REASONS[reason] || reason),
       h(
         'button.button',
         { onclick: () => open(group, where) },

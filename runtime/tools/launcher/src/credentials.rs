@@ -38,7 +38,7 @@ pub async fn provide(
         Err(ClientError::Refused(problem)) if problem.status == 409 => {
             replaced.permissions =
                 client.call(ShowCredential::request(name.as_str())).await?.permissions
-                    != *permissions;
+                    != permissions.clone().into();
             if replaced.permissions {
                 client
                     .call(SetPermissions::request(name.as_str(), &permissions.clone().into()))

@@ -18,7 +18,7 @@ use crate::params::credential;
 
 pub(crate) async fn caller(_: Api, call: Call<ShowCaller>) -> ApiResult<CallerInfo> {
     let Identity { name, permissions } = call.request.identity();
-    ok(&CallerInfo { name: name.map(String::from), permissions })
+    ok(&CallerInfo { name: name.map(String::from), permissions: permissions.into() })
 }
 
 pub(crate) async fn list(api: Api, _: Call<ListCredentials>) -> ApiResult<Vec<CredentialInfo>> {

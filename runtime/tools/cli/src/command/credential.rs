@@ -11,7 +11,9 @@ use tidings::api::routes::{
     CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
     ShowCaller, ShowCredential,
 };
-use tidings::api::{CallerInfo, CredentialInfo, IssuedCredential, NewCredential, RotateRequest};
+use tidings::api::{
+    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, PermissionsInfo, RotateRequest,
+};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count, count_noun, table};
@@ -211,7 +213,11 @@ async fn change(
     edit: impl FnOnce(Permissions) -> Result<Permissions, CliError>,
 ) -> Result<(), CliError> {
     let client = context.client()?;
-    let permissions = edit(client.call(ShowCredential::request(name.as_str())).await?.permissions)?;
+    let shown = client.call(ShowCredential::request(name.as_str())).await?.permissions;
+    let permissions = edit(shown.parse().ok_or_else(|| CliError::Usage {
+        what: format!("this version does not know the role of {name}; nothing was changed"),
+        help: "use the command of the version that the nodes run",
+    })?)?;
     let changed = client.call(SetPermissions::request(name.as_str(), &permissions.into())).await?;
     context.output.one(&changed, |changed| table(&HEADER, [cells(changed)].into_iter()))?;
     context.output.hint("the permissions apply to running instances too");
@@ -338,12 +344,12 @@ fn role_parser() -> impl TypedValueParser<Value = Role> {
 
 fn caller_text(CallerInfo { name, permissions }: &CallerInfo) -> String {
     let [consume, publish] = grant_cells(permissions);
-    let cells = [name.clone().unwrap_or_default(), permissions.role.to_string(), consume, publish];
+    let cells = [name.clone().unwrap_or_default(), permissions.role.clone(), consume, publish];
     table(&["CREDENTIAL", "ROLE", "CONSUME", "PUBLISH"], [cells.map(or_dash).to_vec()].into_iter())
 }
 
 fn cells(credential: &CredentialInfo) -> Vec<String> {
-    let Permissions { publish_rate, role, .. } = &credential.permissions;
+    let PermissionsInfo { publish_rate, role, .. } = &credential.permissions;
     let [consume, publish] = grant_cells(&credential.permissions);
     let cells = [
         credential.name.clone(),
@@ -353,12 +359,12 @@ fn cells(credential: &CredentialInfo) -> Vec<String> {
         credential.issued_at.clone(),
         credential.old_secret_expires_at.clone().unwrap_or_default(),
         publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
-        role.to_string(),
+        role.clone(),
     ];
     cells.map(or_dash).into()
 }
 
-fn grant_cells(Permissions { consume, publish, .. }: &Permissions) -> [String; 2] {
+fn grant_cells(PermissionsInfo { consume, publish, .. }: &PermissionsInfo) -> [String; 2] {
     let list = |topics: &BTreeSet<_>| {
         topics.iter().map(TopicPattern::to_string).collect::<Vec<_>>().join(",")
     };

@@ -39,6 +39,7 @@ pub(super) fn show(
         Some(RequestOutcome::DeadLetter) => {
             (1, format!("{group} has given it up: {error}"), inspect)
         }
+        _ if error.is_empty() => (1, "its reply is unavailable".to_owned(), inspect),
         _ => (1, error.to_owned(), inspect),
     };
     Err(CliError::Node {
