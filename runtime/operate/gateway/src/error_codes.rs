@@ -90,7 +90,7 @@ codes! {
     NOT_UTF8 = "T0202" 400 Never "body is not UTF-8"
         "encode the body as UTF-8; nothing was stored";
     WRONG_SHAPE = "T0203" 422 Never "JSON does not match the expected fields"
-        "compare the body with the fields that the detail names; nothing was done";
+        "compare the body with the fields that the detail names; an unknown field may need a newer node; nothing was done";
     CONTENT_TYPE = "T0204" 415 Never "unsupported content type"
         "send the content-type that the detail names; nothing was done";
     BODY_TOO_LARGE = "T0205" 413 Never "body is too large"
@@ -100,11 +100,11 @@ codes! {
     BODY_LOST = "T0207" 400 SameRequest "incomplete request body"
         "send the request again; nothing was done";
     BAD_QUERY = "T0208" 400 Never "invalid query parameter"
-        "correct the parameter that the detail names";
+        "correct the parameter that the detail names; an unknown parameter may need a newer node";
     BAD_PATH = "T0209" 400 Never "invalid path parameter"
         "correct the part of the path that the detail names";
     NO_ROUTE = "T0210" 404 Never "route not found"
-        "docs/reference/http.md lists all routes";
+        "docs/reference/http.md lists all routes; a new route needs a newer node";
     METHOD = "T0211" 405 Never "method not allowed"
         "use a method that the allow header lists";
     NO_TOKEN = "T0212" 401 Never "missing or invalid token"

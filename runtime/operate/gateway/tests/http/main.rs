@@ -15,6 +15,7 @@ mod schedules;
 mod shares;
 mod times;
 mod values;
+mod versions;
 mod wrong_events;
 
 use std::io::{Read, Write};
