@@ -144,12 +144,13 @@ impl PubSubActor {
     }
 
     fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &mut State) {
-        let parsed =
-            (question.len() <= QUESTION_BYTES_MAX).then(|| serde_json::from_slice(question).ok());
-        let Some(question) = parsed.flatten() else {
-            let reason =
-                format!("a question must be valid and have at most {QUESTION_BYTES_MAX} bytes");
+        if QUESTION_BYTES_MAX < question.len() {
+            let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
             return self.close_link(from, &reason);
+        }
+        // A newer instance may know more questions. Its link stays, because its deliveries use the link too.
+        let Ok(question) = serde_json::from_slice(question) else {
+            return self.shared.send(from, PeerMessage::Reply { id, reply: None });
         };
         let replica = state.process.replica().filter(|_| state.process.leader() == Leader::This);
         let answer = replica.and_then(|replica| answer(&self.shared, replica, from, question));
