@@ -44,14 +44,14 @@ fn pictures_of_pages(browser: &mut Browser, demo: &Node, state: &str) {
     }
 }
 
-/// The pictures in `docs/images`, with some events in the list and a failure in the charts.
+/// The pictures in `docs/images`, which end below the map so that the README stays short.
 fn pictures_of_the_readme(browser: &mut Browser, demo: &Node) {
     if !wants_pictures() {
         return;
     }
     demo.printed("topic rm markup");
     for (name, is_dark) in [("map-light", false), ("map-dark", true)] {
-        browser.open(&demo.page("/"), Look { width: 1280, height: 680, is_dark });
+        browser.open(&demo.page("/"), Look { width: 1280, height: 436, is_dark });
         browser.evaluate("new Promise((resolve) => setTimeout(resolve, 8000))");
         browser.picture(name);
     }
