@@ -12,6 +12,7 @@ use tidings_types::id::NodeId;
 use tidings_types::limits::{
     DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
 };
+use tidings_types::version::ClusterVersion;
 
 use crate::nodes::split_address;
 use crate::value::{self, SettingValue};
@@ -114,6 +115,9 @@ pub struct ClusterConfig {
     /// Directory with `ca.crt`, `tls.crt` and `tls.key`.
     #[serde(with = "value")]
     pub certs: PathBuf,
+    /// The highest cluster version to which this node agrees; `None`: the newest that it knows.
+    #[serde(with = "value")]
+    pub version_max: Option<ClusterVersion>,
 }
 
 #[doc(hidden)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidings_types::id::NodeId;
+use tidings_types::version::ClusterVersion;
 
 use crate::nodes::{parse_nodes, show_nodes};
 use crate::quantity::{parse_duration, parse_size, show_duration, show_size};
@@ -134,6 +135,21 @@ impl SettingValue for IpAddr {
 }
 
 /// An empty text means no address.
+impl SettingValue for Option<ClusterVersion> {
+    fn parse(text: &str) -> Result<Self, String> {
+        let first = ClusterVersion::FIRST;
+        match text.parse().map(ClusterVersion::new) {
+            Ok(version) if first <= version => Ok(Some(version)),
+            _ if text == "newest" => Ok(None),
+            _ => Err(format!("{text:?} is neither a cluster version from {first} on, nor newest")),
+        }
+    }
+
+    fn show(&self) -> impl Serialize {
+        self.map_or_else(|| "newest".to_owned(), |version| version.to_string())
+    }
+}
+
 impl SettingValue for Option<SocketAddr> {
     fn parse(text: &str) -> Result<Self, String> {
         let wrong = |_| format!("{text:?} is not an IP address with a port, such as 0.0.0.0:8080");

@@ -72,7 +72,7 @@ fn a_directory_of_an_older_format_is_refused_and_left_as_it_is() {
 
     let process = node.spawn(tidings("serve"));
     assert_eq!(process.wait(secs(20)).code(), EXIT_REFUSED);
-    assert_contains(&process.log(), "IDENTITY has format version 2");
+    assert_contains(&process.log(), "cluster version 2, from before tidings 0.1");
     assert_eq!(fs::read(identity_file).unwrap(), identity);
     assert_eq!(text_of(segment), "events\n");
     assert_eq!(fs::read_dir(node.data.join("log")).unwrap().count(), 1);

@@ -20,6 +20,7 @@ use tidings_types::limits::TICK;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::ByteGate;
+use tidings_types::version::ClusterVersion;
 
 use super::node::open_log;
 
@@ -106,9 +107,9 @@ impl Platform {
         let honest =
             parts(HONEST, platform.incarnation(HONEST), None, Arc::clone(&platform.batches));
         platform.honest = Process::new(honest, platform.now, &mut Vec::new());
-        platform.step(HONEST, Input::LinkUp { peer: LEADER, version: 0 });
+        platform.step(HONEST, Input::LinkUp { peer: LEADER, version: ClusterVersion::NEWEST });
         for peer in HOSTILE.into_iter().chain([HONEST]) {
-            platform.step(LEADER, Input::LinkUp { peer, version: 0 });
+            platform.step(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
         }
         platform.step(
             HONEST,
@@ -144,7 +145,7 @@ impl Platform {
     pub fn break_link(&mut self, peer: NodeId, comes_back: bool) {
         self.step(LEADER, Input::LinkBroken(peer));
         if comes_back {
-            self.step(LEADER, Input::LinkUp { peer, version: 0 });
+            self.step(LEADER, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
         }
     }
 
@@ -221,7 +222,7 @@ impl Platform {
                 Output::CloseLink { peer, reason } => {
                     assert!(HOSTILE.contains(&peer), "the link to {peer} is closed: {reason}");
                     self.inputs.push_back((at, Input::LinkDown(peer)));
-                    (at, Input::LinkUp { peer, version: 0 })
+                    (at, Input::LinkUp { peer, version: ClusterVersion::NEWEST })
                 }
                 Output::Deliver { group, worker, batch, deliveries } => {
                     self.n_handled += deliveries.len() as u64;

@@ -71,6 +71,10 @@ pub struct NodeInfo {
     pub elections_won: u64,
     /// Version of tidings.
     pub version: String,
+    /// The cluster version that it has applied; 0 if it has never answered.
+    pub cluster_version: u16,
+    /// The highest cluster version that its program and its setting `cluster.version_max` allow.
+    pub cluster_version_max: u16,
     pub uptime_ms: u64,
     /// Index of the last log entry that it has applied.
     pub applied_index: u64,
@@ -176,6 +180,8 @@ pub struct StatusInfo {
     pub version: String,
     pub node: String,
     pub cluster: String,
+    /// The version of the formats and messages in use. It rises when all nodes agree to a higher one.
+    pub cluster_version: u16,
     /// The cell that the cluster is, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,

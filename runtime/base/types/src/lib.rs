@@ -10,6 +10,8 @@ pub mod id;
 
 pub mod offset;
 
+pub mod version;
+
 pub mod name;
 
 pub mod cell;

@@ -9,6 +9,7 @@ use tidings_types::erasure::ErasureScope;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::row::Row;
+use tidings_types::version::ClusterVersion;
 
 use crate::compression::CompressedBatch;
 use crate::declaration::Declaration;
@@ -85,8 +86,8 @@ pub enum Input<R> {
     /// A link to another process is open. Any earlier link to the same node was closed first.
     LinkUp {
         peer: NodeId,
-        /// Newest version of the messages between nodes that it understands.
-        version: u16,
+        /// The highest cluster version to which it agrees.
+        version: ClusterVersion,
     },
     /// The link to another process is closed.
     LinkDown(NodeId),

@@ -51,6 +51,8 @@ mod ticker;
 
 mod throttling;
 
+mod upgrade;
+
 #[cfg(test)]
 mod process_test;
 
@@ -158,6 +160,8 @@ pub struct Process<R> {
     poison_events: Vec<PoisonEvent>,
     /// When they are reported again, unless there is a reply.
     report_crash_at: Duration,
+    /// No higher cluster version is proposed before this time.
+    raise_version_at: Duration,
     releaser: Releaser,
     ticker: Ticker,
     /// When the last process of this node is removed from the groups that this process has not
@@ -273,6 +277,7 @@ impl<R> Process<R> {
             memberships: GroupMemberships::new(),
             drain: Drain::No,
             poison_events,
+            raise_version_at: Duration::ZERO,
             report_crash_at: now.mono,
             releaser: Releaser::default(),
             ticker: Ticker::default(),
@@ -416,6 +421,7 @@ impl<R> Process<R> {
             self.run_ticker(now, out);
             self.hand_over(now, out);
             self.join_cluster(now, out);
+            self.raise_version(now);
             self.refuse_expired(now, out);
             self.work
                 .extend(self.dispatcher.waiting_for_room().next().map(|_| Work::OfferStateRoom));

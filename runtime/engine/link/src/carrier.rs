@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tidings_types::id::NodeId;
+use tidings_types::version::ClusterVersion;
 
 use crate::body::Body;
 
@@ -46,6 +47,12 @@ pub trait Carrier: Send + Sync + 'static {
     /// The state of the links to all known peers, for status pages.
     fn links(&self) -> Vec<LinkInfo>;
 
+    /// A cluster version whose messages a linked peer understands.
+    fn version_of(&self, peer: NodeId) -> ClusterVersion {
+        let link = self.links().into_iter().find(|link| link.peer == peer);
+        link.and_then(|link| link.version).unwrap_or(ClusterVersion::FIRST)
+    }
+
     /// The certificates with which this node makes new links. `None` if it needs no certificates.
     fn certificates(&self) -> Option<CertificateStatus>;
 }
@@ -70,8 +77,8 @@ pub struct LinkInfo {
     pub peer: NodeId,
     /// Where the peer is dialled or came from: `10.0.0.2:7271`.
     pub address: String,
-    /// Newest version of the messages between nodes that the peer understands, once it has said so.
-    pub version: Option<u16>,
+    /// The highest cluster version to which the peer agrees, once it has said so.
+    pub version: Option<ClusterVersion>,
     pub is_up: bool,
     /// How long there has been no link.
     pub down_for: Option<Duration>,

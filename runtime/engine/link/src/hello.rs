@@ -7,7 +7,7 @@
 //! message: length u16 | kind u8 | hello or text
 //! hello:   oldest version u16 | newest version u16 | cluster [16] | node u32 | incarnation u64 |
 //!          process u64 | relaxed u8 | token u64 | actor u64 | addresses | fields of later versions
-//! addresses (from version 2 on): n u8 | n times: node u32 | length u8 | host:port
+//! addresses: n u8 | n times: node u32 | length u8 | host:port
 //! ```
 
 use std::collections::BTreeMap;
@@ -17,11 +17,6 @@ use bytes::Bytes;
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-/// The version of everything that nodes send to each other.
-pub(crate) const VERSION: u16 = 14;
-/// The oldest version that this node understands.
-pub(crate) const OLDEST_VERSION: u16 = 14;
 
 const MESSAGE_BYTES_MAX: usize = 1_024;
 /// Further addresses are left out, so that every version can read the message.
@@ -36,13 +31,14 @@ pub(crate) struct Hello {
     pub(crate) token: u64,
     /// Number of the PubSub actor within its process.
     pub(crate) actor: u64,
-    /// The addresses of all nodes that the sender knows. Senders of version 1 send no addresses.
+    /// The addresses of all nodes that the sender knows.
     pub(crate) addresses: BTreeMap<NodeId, String>,
 }
 
 /// The identity of a process. It is the same for all links of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
+    /// The lowest and the highest cluster version with which it runs.
     pub(crate) versions: (u16, u16),
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
@@ -74,8 +70,6 @@ pub(crate) enum Refusal {
 }
 
 impl Identity {
-    pub(crate) const VERSIONS: (u16, u16) = (OLDEST_VERSION, VERSION);
-
     /// Whether this node can be linked to `peer`.
     pub(crate) fn check(&self, peer: &Self) -> Result<(), Refusal> {
         let nodes = (self.node.min(peer.node), self.node.max(peer.node));

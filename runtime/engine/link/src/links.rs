@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{FRAME_BYTES_MAX, LINK_CONNECT_TIMEOUT, LINK_SILENT_MAX};
+use tidings_types::version::ClusterVersion;
 use tokio::net::{TcpSocket, lookup_host};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -65,7 +66,7 @@ impl Links {
             .await
             .map_err(|problem| LinkError::Listen { address: address.clone(), problem })?;
         let peers = Peers::new((node, address.clone()), peers, peers_file);
-        let versions = Identity::VERSIONS;
+        let versions = (ClusterVersion::FIRST.get(), options.version_max.get());
         let process = random();
         Ok(Arc::new(Self {
             own: Identity { versions, cluster, node, incarnation, process, is_relaxed },

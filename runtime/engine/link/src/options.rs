@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
+use tidings_types::version::ClusterVersion;
 
 use crate::certs::CertsError;
 
@@ -18,6 +19,8 @@ pub struct LinkOptions {
     pub cluster: ClusterId,
     /// Whether this node runs with relaxed timeouts. All nodes must agree, or leases would be wrong.
     pub is_relaxed: bool,
+    /// The highest cluster version to which this node agrees.
+    pub version_max: ClusterVersion,
     /// Where this node listens, as other nodes reach it: `host:port`.
     pub address: String,
     /// Addresses of other nodes. One address is enough, because that node knows the other

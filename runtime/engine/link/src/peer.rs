@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use tidings_types::id::NodeId;
 use tidings_types::limits::LINK_CONNECT_TIMEOUT;
+use tidings_types::version::ClusterVersion;
 use tokio::sync::Notify;
 use tracing::{debug, info, warn};
 
@@ -101,7 +102,10 @@ impl Peer {
         LinkInfo {
             peer: self.id,
             address: state.address.clone(),
-            version: state.newest_process.as_ref().map(|(process, _)| process.versions.1),
+            version: state
+                .newest_process
+                .as_ref()
+                .map(|(process, _)| ClusterVersion::new(process.versions.1)),
             is_up: link.is_some(),
             down_for: link.is_none().then(|| state.down_since.elapsed()),
             round_trip: link.and_then(Link::round_trip),
@@ -226,7 +230,7 @@ mod tests {
     #[test]
     fn an_older_process_waits_while_the_newest_one_connects() {
         let process = |incarnation| Identity {
-            versions: Identity::VERSIONS,
+            versions: (1, 1),
             cluster: ClusterId::new([1; 16]),
             node: NodeId::new(2),
             incarnation: Incarnation::new(incarnation),

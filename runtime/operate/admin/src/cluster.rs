@@ -10,6 +10,7 @@ use tidings_node::handle::reports::{NodeReport, Scope};
 use tidings_replica::{MemberStatus, Replica, ReplicaStatus, Role};
 use tidings_types::id::{GroupId, NodeId};
 use tidings_types::seam::millis;
+use tidings_types::version::ClusterVersion;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::Admin;
@@ -33,6 +34,8 @@ const SILENT_MAX: Duration = Duration::from_secs(3);
 /// The state of this node's replica at one moment.
 struct ReplicaReport {
     status: ReplicaStatus,
+    version: ClusterVersion,
+    version_max: ClusterVersion,
     members: Vec<MemberStatus>,
     /// The groups within the scope.
     groups: BTreeSet<GroupId>,
@@ -44,6 +47,8 @@ impl ReplicaReport {
     fn of(replica: &Replica, scope: &Scope) -> Self {
         Self {
             status: replica.status(),
+            version: replica.state().version(),
+            version_max: replica.version_max(),
             members: replica.member_statuses(),
             groups: scope.group_ids(replica.state()),
             findings: (*scope == Scope::Everything).then(|| ReplicaFindings::of(replica)),
@@ -256,7 +261,7 @@ impl Admin {
         report: NodeReport,
         scope: &Scope,
     ) -> Result<LocalView, CallError> {
-        let ReplicaReport { status, members, groups, findings } = replica;
+        let ReplicaReport { status, version, version_max, members, groups, findings } = replica;
         let (mut backlogs, mut busy) = (BTreeMap::new(), BTreeMap::new());
         for (group, backlog) in self.reports.backlogs(groups.clone()).await? {
             let group = self.reports.group_text(group);
@@ -289,6 +294,8 @@ impl Admin {
                 term: status.term.get(),
                 elections_won: report.elections_won,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
+                cluster_version: version.get(),
+                cluster_version_max: version_max.get(),
                 uptime_ms,
                 applied_index: status.applied.get(),
                 fsync_p99_us: fsync_p99.map(|time| time.as_micros() as u64),

@@ -35,6 +35,8 @@ mod service;
 mod shares;
 pub(crate) mod text;
 
+mod upgrade;
+
 /// All problems, the most severe first.
 pub(crate) fn problems(
     nodes: &[NodeInfo],
@@ -43,6 +45,7 @@ pub(crate) fn problems(
     bridges: &[BridgeInfo],
 ) -> Vec<ProblemInfo> {
     let mut problems = of_nodes(nodes);
+    problems.extend(upgrade::of_versions(nodes));
     problems.extend(of_instances(instances, nodes, groups));
     let mut services = BTreeMap::<&str, Vec<&GroupInfo>>::new();
     for group in groups {

@@ -90,6 +90,7 @@ impl Admin {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 node: identity.node.to_string(),
                 cluster: identity.cluster.to_string(),
+                cluster_version: state.version().get(),
                 cell,
                 incarnation: identity.incarnation.get(),
                 checks,

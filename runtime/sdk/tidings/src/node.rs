@@ -17,6 +17,7 @@ use tidings_node::lifecycle::node::{
     ClusterOptions, Extensible, NodeOptions, Retention, RunningNode, start,
 };
 use tidings_node::service::ServiceSpec;
+use tidings_types::version::ClusterVersion;
 
 use crate::context::{Probes, SERVICES_DIR, ServiceContext};
 use crate::error::{Error, Result, ServiceFailure};
@@ -353,6 +354,10 @@ async fn start_node(
         cluster,
         instances: config.instances.listen,
         services,
+        version_max: config
+            .cluster
+            .version_max
+            .map_or(ClusterVersion::NEWEST, |it| it.min(ClusterVersion::NEWEST)),
         relaxed: config.replica.timeouts == TimeoutProfile::Relaxed,
         drain_timeout: config.node.drain_timeout,
         payload_bytes: usize::try_from(config.delivery.bytes).unwrap_or(usize::MAX),

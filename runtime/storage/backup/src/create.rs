@@ -64,7 +64,10 @@ pub fn create<S: Source>(
         return Err(BackupError::IsDataDirectory.into());
     }
     let names = directory.names()?;
-    let base = names.iter().rev().find_map(|&name| directory.manifest(name).ok());
+    let mut manifests = names.iter().rev().map(|&name| directory.manifest(name));
+    // Backups of another release must not be pruned like damaged backups.
+    let base =
+        manifests.find(|it| matches!(it, Ok(_) | Err(BackupError::Version { .. }))).transpose()?;
     let files = base
         .iter()
         .flat_map(Manifest::files)
@@ -293,6 +296,7 @@ impl Backup<'_, '_> {
         let files =
             state.retained().flat_map(|(topic, events)| self.files.overlapping(topic, &events));
         Manifest {
+            version: state.version(),
             cluster: export.cluster.to_string(),
             mark: export.mark,
             applied: self.applied,

@@ -127,11 +127,7 @@ impl BackupDirectory {
 
     pub(crate) fn manifest(&self, name: ManifestName) -> Result<Manifest, BackupError> {
         let (number, file) = (name.number, name.text());
-        Manifest::decode(&self.read(number, &file)?).map_err(|why| BackupError::Damaged {
-            number,
-            file,
-            why,
-        })
+        Manifest::decode(&self.read(number, &file)?, number, &file)
     }
 
     /// The manifest of a backup that was completed.

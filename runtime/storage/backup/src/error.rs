@@ -5,6 +5,7 @@ use std::io;
 use thiserror::Error;
 use tidings_log::OpenError;
 use tidings_types::offset::Offset;
+use tidings_types::version::UnknownVersion;
 
 /// Why a backup, a check, a restore or a recovery has failed. No earlier backup and no survivor was changed.
 #[derive(Debug, Error)]
@@ -17,6 +18,8 @@ pub enum BackupError {
     Interrupted { number: u32 },
     #[error("backup {number} is damaged: {file}: {why}")]
     Damaged { number: u32, file: String, why: String },
+    #[error("backup {number} cannot be read: {unknown}")]
+    Version { number: u32, unknown: UnknownVersion },
     #[error(
         "the directory has backups of cluster {found}, but the node belongs to cluster {asked}"
     )]

@@ -9,15 +9,17 @@ use serde_json::value::RawValue;
 use tidings_log::ArchiveName;
 use tidings_replica::CommitMark;
 use tidings_types::offset::LogIndex;
+use tidings_types::version::ClusterVersion;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::error::BackupError;
 use crate::summary::Summary;
-
-/// Changes with the encoding of manifests, states and archive files. Other versions are refused.
-const FORMAT: u32 = tidings_log::identity::FORMAT;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
+    /// The cluster version of the state. The envelope stores it.
+    #[serde(skip)]
+    pub(crate) version: ClusterVersion,
     pub(crate) cluster: String,
     /// Identifies the entries of the state.
     pub(crate) mark: CommitMark,
@@ -62,6 +64,7 @@ impl fmt::Display for RowsName {
     }
 }
 
+/// It is the same in all versions.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     format: u32,
@@ -79,27 +82,26 @@ impl Manifest {
         let text = serde_json::to_string_pretty(self).expect("a manifest has only JSON types");
         let checksum = hash_text(text.as_bytes());
         let backup = RawValue::from_string(text).expect("it was just written as JSON");
-        serde_json::to_vec(&Envelope { format: FORMAT, checksum, backup })
+        serde_json::to_vec(&Envelope { format: self.version.get().into(), checksum, backup })
             .expect("it has only JSON types")
     }
 
-    /// The error is the reason.
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// Decodes the manifest `file` of the backup `number`.
+    pub(crate) fn decode(bytes: &[u8], number: u32, file: &str) -> Result<Self, BackupError> {
+        let damaged = |why: String| BackupError::Damaged { number, file: file.to_owned(), why };
         let Envelope { format, checksum, backup } =
-            serde_json::from_slice(bytes).map_err(|it| it.to_string())?;
-        if format != FORMAT {
-            return Err(format!(
-                "it has format version {format}, but this program reads only version {FORMAT}"
-            ));
-        }
+            serde_json::from_slice(bytes).map_err(|it| damaged(it.to_string()))?;
+        let version = ClusterVersion::known(format)
+            .map_err(|unknown| BackupError::Version { number, unknown })?;
         if checksum != hash_text(backup.get().as_bytes()) {
-            return Err("its checksum does not match".to_owned());
+            return Err(damaged("its checksum does not match".to_owned()));
         }
-        let manifest: Self = serde_json::from_str(backup.get()).map_err(|it| it.to_string())?;
+        let manifest = serde_json::from_str(backup.get()).map_err(|it| damaged(it.to_string()))?;
+        let manifest = Self { version, ..manifest };
         let is_state = manifest.state.bytes().all(|byte| byte.is_ascii_hexdigit());
         let n_names = (manifest.files().count(), manifest.rows().count());
         if !is_state || n_names != (manifest.events.len(), manifest.rows.len()) {
-            return Err("it names a file that no backup can have".to_owned());
+            return Err(damaged("it names a file that no backup can have".to_owned()));
         }
         Ok(manifest)
     }

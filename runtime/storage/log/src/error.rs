@@ -10,6 +10,7 @@ use thiserror::Error;
 use tidings_types::id::{ClusterId, NodeId, TopicId};
 use tidings_types::offset::{LogIndex, Offset, Position};
 use tidings_types::retry::RetryClass;
+use tidings_types::version::UnknownVersion;
 
 use crate::archive_name::ArchiveName;
 
@@ -26,6 +27,8 @@ pub enum OpenError {
          directory"
     )]
     InUse { pid: String },
+    #[error(transparent)]
+    Version(#[from] UnknownVersion),
     #[error(
         "{file} has format version {found}, but this program reads only version {ours}; use the \
          program version that wrote it, or start with a new data directory"
@@ -95,7 +98,8 @@ impl OpenError {
             Self::InUse { .. } | Self::NotEnoughSpace { .. } | Self::Io { .. } => {
                 RetryClass::SameRequest
             }
-            Self::OtherVersion { .. }
+            Self::Version(_)
+            | Self::OtherVersion { .. }
             | Self::OtherCluster { .. }
             | Self::OtherNode { .. }
             | Self::Foreign { .. }

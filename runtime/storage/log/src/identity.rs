@@ -1,7 +1,7 @@
 //! The IDENTITY file: the owner of a data directory, and the facts that its log cannot hold.
 //!
 //! ```text
-//!    0 magic u32      4 crc32c u32 over the rest     8 format u32    12 node u32
+//!    0 magic u32      4 crc32c u32 over the rest     8 version u32   12 node u32
 //!   16 cluster 16 B  32 incarnation u64             40 segment u64   48 durable position u64
 //!   56 tail cut: incarnation u64 (0 if there was none) · last kept index u64 · is pending u32
 //!   76 first voters: n u32 · node u32 (n times)
@@ -10,6 +10,9 @@
 //! It is the first file in a new directory, with incarnation 0, and is rewritten at each start
 //! after the log was checked. So a directory without frames is new if the incarnation is 0;
 //! otherwise its log was lost.
+//!
+//! The version is the highest cluster version that the node has applied. It is read before all other files, so a
+//! program that does not know it leaves the directory unchanged.
 //!
 //! Segment and position are a low watermark of the durable end of the log. It is updated at each
 //! start, at each clean stop, and at the first acknowledgement in a new segment. A log that ends
@@ -21,14 +24,15 @@ use bytes::{BufMut, Bytes};
 use tidings_types::id::{ClusterId, Incarnation, NodeId};
 use tidings_types::layout::{ByteReader, Malformed};
 use tidings_types::offset::{LogIndex, Position};
+use tidings_types::version::ClusterVersion;
 
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::small_file;
 
 pub(crate) const FILE: &str = "IDENTITY";
-/// Format version of all files in the directory. Other versions are refused.
-pub const FORMAT: u32 = 14;
+/// The layout of segments, index files, archive files and checkpoints. Other layouts are refused.
+pub(crate) const FORMAT: u32 = 14;
 const MAGIC: u32 = 0x4E44_4954; // "TIDN"
 
 /// Owner of a data directory.
@@ -76,6 +80,7 @@ pub struct TailCut {
 /// Contents of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IdentityFile {
+    pub(crate) version: ClusterVersion,
     pub(crate) identity: Identity,
     pub(crate) known: KnownEnd,
     pub(crate) tail_cut: Option<TailCut>,
@@ -85,9 +90,9 @@ pub(crate) struct IdentityFile {
 
 impl IdentityFile {
     fn encode(&self) -> Vec<u8> {
-        let Self { identity, known, tail_cut, first_voters } = self;
+        let Self { version, identity, known, tail_cut, first_voters } = self;
         let mut bytes = Vec::new();
-        bytes.put_u32_le(FORMAT);
+        bytes.put_u32_le(version.get().into());
         bytes.put_u32_le(identity.node.get());
         bytes.put_slice(&identity.cluster.get());
         bytes.put_u64_le(identity.incarnation.get());
@@ -112,14 +117,12 @@ impl IdentityFile {
             return Err(damaged("crc does not match"));
         }
         let (found, rest) = rest.split_first_chunk().ok_or(damaged("too short"))?;
-        let found = u32::from_le_bytes(*found);
-        if found != FORMAT {
-            return Err(OpenError::OtherVersion { file: FILE.to_owned(), found, ours: FORMAT });
-        }
-        Self::decode_fields(Bytes::copy_from_slice(rest)).map_err(|_| damaged("wrong length"))
+        let version = ClusterVersion::known(u32::from_le_bytes(*found))?;
+        Self::decode_fields(version, Bytes::copy_from_slice(rest))
+            .map_err(|_| damaged("wrong length"))
     }
 
-    fn decode_fields(bytes: Bytes) -> Result<Self, Malformed> {
+    fn decode_fields(version: ClusterVersion, bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("identity", bytes);
         let identity = Identity {
             node: NodeId::new(reader.u32()?),
@@ -136,7 +139,7 @@ impl IdentityFile {
         let voters = (0..reader.u32()?).map(|_| reader.u32().map(NodeId::new));
         let first_voters = voters.collect::<Result<_, _>>()?;
         reader.end()?;
-        Ok(Self { identity, known, tail_cut, first_voters })
+        Ok(Self { version, identity, known, tail_cut, first_voters })
     }
 
     /// Reads the file; `None` if it does not exist.
@@ -167,11 +170,17 @@ mod tests {
         let first_voters = vec![NodeId::new(1), node];
         let disk = MemoryDisk::new();
         assert_eq!(IdentityFile::read(&disk).unwrap(), None);
-        let identity_file = IdentityFile { identity, known, tail_cut: Some(cut), first_voters };
+        let identity_file = IdentityFile {
+            version: ClusterVersion::FIRST,
+            identity,
+            known,
+            tail_cut: Some(cut),
+            first_voters,
+        };
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x0e\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x0f\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
@@ -183,12 +192,12 @@ mod tests {
             [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(14, len)).unwrap_err();
+            let refused = IdentityFile::decode(&with_format(15, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (13, 88), (15, 88)] {
+        for (format, len) in [(1, 40), (2, 56), (3, 88), (14, 88), (200, 88), (200, 12)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
-            assert!(matches!(refused, OpenError::OtherVersion { ours: 14, .. }), "{refused}");
+            assert!(matches!(refused, OpenError::Version(_)), "{refused}");
         }
         for at in 0..bytes.len() {
             let mut other = bytes.clone();

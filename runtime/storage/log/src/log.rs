@@ -16,6 +16,7 @@ use tidings_types::erasure::Erasure;
 use tidings_types::id::NodeId;
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::version::ClusterVersion;
 
 use crate::block::Block;
 use crate::entry::{Entry, HardState};
@@ -65,6 +66,7 @@ pub(crate) struct LogStart {
     /// Indexes of the checkpoints on disk.
     pub(crate) checkpoints: Vec<LogIndex>,
     pub(crate) tail_bytes_max: usize,
+    pub(crate) version: ClusterVersion,
     pub(crate) first_voters: Vec<NodeId>,
     pub(crate) tail_cut: Option<TailCut>,
 }
@@ -88,6 +90,7 @@ pub struct Log {
     marks: VecDeque<(LogIndex, u64)>,
     /// Indexes of the checkpoints on disk at the last start.
     checkpoints: Vec<LogIndex>,
+    version: ClusterVersion,
     first_voters: Vec<NodeId>,
     tail_cut: Option<TailCut>,
 }
@@ -112,6 +115,7 @@ impl Log {
             checkpoint_bytes: 0,
             marks: VecDeque::new(),
             checkpoints: start.checkpoints,
+            version: start.version,
             first_voters: start.first_voters,
             tail_cut: start.tail_cut,
         };
@@ -156,6 +160,7 @@ impl Log {
             purge: None,
             is_roll: false,
             is_tail_recovered: false,
+            version: self.version,
         }
     }
 
@@ -408,6 +413,14 @@ impl Log {
     /// written, each start reports the cut as pending.
     pub fn tail_recovered(&mut self) -> WriteJob {
         WriteJob { is_tail_recovered: true, ..self.next_job() }
+    }
+
+    /// Records the cluster version, so that older programs refuse the directory. `None` if it has not risen.
+    pub fn raise_version(&mut self, version: ClusterVersion) -> Option<WriteJob> {
+        (self.version < version).then(|| {
+            self.version = version;
+            self.next_job()
+        })
     }
 
     /// The event index of all segments without an index file, for a checkpoint at the applied

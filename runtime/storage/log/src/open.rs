@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::version::ClusterVersion;
 
 use crate::archive_index::{self, ArchiveIndex};
 use crate::checkpoint::{self, Checkpoint, Origin};
@@ -118,6 +119,7 @@ pub(crate) fn open_unmarked(
         return Err(OpenError::NotEnoughSpace { free, needed: options.free_bytes_min });
     }
     let file = scan.identity.take().unwrap_or_else(|| IdentityFile {
+        version: ClusterVersion::FIRST,
         identity: Identity { incarnation: Incarnation::new(0), ..fresh },
         known: KnownEnd::default(),
         tail_cut: None,
@@ -240,6 +242,7 @@ fn create(
         closed: VecDeque::new(),
         checkpoints: Vec::new(),
         tail_bytes_max: options.tail_bytes_max,
+        version: identity_file.version,
         first_voters: identity_file.first_voters,
         tail_cut: identity_file.tail_cut,
     });
@@ -351,6 +354,7 @@ fn load(
         closed,
         checkpoints: usable_checkpoints(&**disk, purged)?,
         tail_bytes_max: options.tail_bytes_max,
+        version: identity_file.version,
         first_voters: identity_file.first_voters.clone(),
         tail_cut: identity_file.tail_cut,
     });

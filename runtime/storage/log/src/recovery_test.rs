@@ -4,6 +4,7 @@ use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::limits::SEGMENT_HEADER_BYTES;
 use tidings_types::offset::Position;
+use tidings_types::version::UnknownVersion;
 
 use crate::check::{Diagnosis, check};
 use crate::checkpoint::{self, Checkpoint};
@@ -607,7 +608,7 @@ fn older_directory_is_refused() {
     let old = [&bytes[..4], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat();
     disk.put("IDENTITY", 0, &old);
     disk.cut("IDENTITY", 40);
-    assert!(matches!(refused(&disk), OpenError::OtherVersion { found: 1, .. }));
+    assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion(1))));
 }
 
 /// A checkpoint or a commit index beyond the end proves that durable entries are missing.
@@ -648,7 +649,7 @@ fn identity_is_checked() {
     newer[0] = 200;
     disk.put("IDENTITY", 8, &newer);
     disk.put("IDENTITY", 4, &crc32c::crc32c(&newer).to_le_bytes());
-    assert!(matches!(refused(&disk), OpenError::OtherVersion { found: 200, .. }));
+    assert!(matches!(refused(&disk), OpenError::Version(UnknownVersion(200))));
 
     disk.put("IDENTITY", 0, &bytes);
     disk.put("IDENTITY", 30, &[0xEE]);

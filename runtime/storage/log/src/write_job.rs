@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tidings_types::layout::frame::FrameHeader;
 use tidings_types::offset::{LogIndex, Position, Term};
+use tidings_types::version::ClusterVersion;
 
 use crate::entry::{Entry, HardState};
 use crate::segment_entries::ClosedSegment;
@@ -21,6 +22,8 @@ pub struct WriteJob {
     pub(crate) is_roll: bool,
     /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
     pub(crate) is_tail_recovered: bool,
+    /// IDENTITY records it, if it has risen.
+    pub(crate) version: ClusterVersion,
 }
 
 /// An installed snapshot.

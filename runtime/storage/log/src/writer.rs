@@ -143,7 +143,11 @@ impl Writer {
     /// # Panics
     /// If `jobs` is empty.
     pub fn write(&mut self, jobs: Vec<WriteJob>) -> Result<Persisted, WriteError> {
-        let last = jobs.last().expect("a batch has at least one job").id;
+        let &WriteJob { id: last, version, .. } =
+            jobs.last().expect("a batch has at least one job");
+        if self.identity.version < version {
+            (self.identity.version, self.known_segment) = (version, None);
+        }
         let is_tail_recovered = jobs.iter().any(|job| job.is_tail_recovered);
         let is_roll = jobs.iter().any(|job| job.is_roll);
         for job in jobs {

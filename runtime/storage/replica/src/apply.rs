@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use tidings_log::{Log, TopicStarts};
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{ApplyError, StateMachine};
 use tidings_store::Store;
 use tidings_types::effect::Effect;
 use tidings_types::layout::entry::stored_ms;
@@ -48,7 +48,10 @@ impl Applier {
             return Err(Damage::StoreAhead { index });
         }
         let n_before = self.effects.len();
-        self.state.apply(index, data, &mut self.effects).map_err(|_| Damage::BadEntry { index })?;
+        self.state.apply(index, data, &mut self.effects).map_err(|error| match error {
+            ApplyError::Malformed(_) => Damage::BadEntry { index },
+            ApplyError::Version(unknown) => Damage::Version(unknown),
+        })?;
         self.term = term;
         let mut has_changed = !data.is_empty();
         let effects = self.effects.get(n_before..).unwrap_or_default();

@@ -19,6 +19,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{ENTRY_BYTES_MAX, SHARD_UNCOMMITTED_BYTES_MAX};
 use tidings_types::offset::{LogIndex, Offset, Term};
 use tidings_types::retry::RetryClass;
+use tidings_types::version::UnknownVersion;
 
 use crate::membership::MembershipChange;
 use crate::wipe_task::WipeTask;
@@ -316,13 +317,16 @@ pub enum Damage {
     /// A committed entry is malformed.
     #[error("committed entry {index} is malformed")]
     BadEntry { index: LogIndex },
+    /// The cluster has finished an upgrade that this node has not had. A newer program continues with its data.
+    #[error(transparent)]
+    Version(UnknownVersion),
 }
 
 impl Damage {
     /// Whether acknowledged data is lost. Otherwise another version of the program may be able to
     /// read the log.
     pub const fn is_loss(&self) -> bool {
-        !matches!(self, Self::BadEntry { .. })
+        !matches!(self, Self::BadEntry { .. } | Self::Version(_))
     }
 
     /// Whether and how the caller can retry.

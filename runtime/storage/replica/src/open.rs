@@ -10,13 +10,14 @@ use bytes::Bytes;
 use raft::eraftpb::EntryType;
 use thiserror::Error;
 use tidings_log::{Checkpoint, Entry, HardState, Log, ReadError, Replay};
-use tidings_state_machine::StateMachine;
+use tidings_state_machine::{DecodeError, StateMachine};
 use tidings_store::{Store, StoreError};
 use tidings_types::id::NodeId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::entry::EntryData;
 use tidings_types::offset::{LogIndex, Term};
 use tidings_types::retry::RetryClass;
+use tidings_types::version::UnknownVersion;
 
 use crate::apply::Applier;
 use crate::history::is_chained;
@@ -41,7 +42,10 @@ pub struct RecoveredLog {
 pub enum OpenError {
     /// The state in the checkpoint cannot be decoded.
     #[error("invalid state in the checkpoint: {0}; replace this node")]
-    State(#[from] tidings_state_machine::DecodeError),
+    State(#[source] DecodeError),
+    /// The node has stopped before it could record a new version in its IDENTITY file.
+    #[error(transparent)]
+    Version(UnknownVersion),
     /// The membership in the checkpoint, or an entry, is malformed.
     #[error("{0}; replace this node, or use the version that wrote it")]
     Malformed(#[from] Malformed),
@@ -64,7 +68,7 @@ pub enum OpenError {
     StoreBehind { flushed: LogIndex, needed: LogIndex },
     /// A committed entry is malformed, or contradicts the store.
     #[error("{0}; replace this node")]
-    Damaged(#[from] Damage),
+    Damaged(#[source] Damage),
     /// The log has fewer entries than were committed.
     #[error("the log ends at entry {last}, but entry {commit} was committed; replace this node")]
     LogTooShort {
@@ -88,6 +92,26 @@ pub enum OpenError {
     },
 }
 
+impl From<DecodeError> for OpenError {
+    fn from(error: DecodeError) -> Self {
+        if let DecodeError::Version(unknown) = error {
+            Self::Version(unknown)
+        } else {
+            Self::State(error)
+        }
+    }
+}
+
+impl From<Damage> for OpenError {
+    fn from(damage: Damage) -> Self {
+        if let Damage::Version(unknown) = damage {
+            Self::Version(unknown)
+        } else {
+            Self::Damaged(damage)
+        }
+    }
+}
+
 impl OpenError {
     /// Whether and how the caller can retry.
     pub const fn retry(&self) -> RetryClass {
@@ -95,6 +119,7 @@ impl OpenError {
             Self::Read(error) => error.retry(),
             Self::Store(error) => error.retry(),
             Self::State(_)
+            | Self::Version(_)
             | Self::Incomplete(_)
             | Self::StoreBehind { .. }
             | Self::Damaged(_)

@@ -8,6 +8,7 @@ use tidings_types::limits::{
     WIPE_WITHIN,
 };
 use tidings_types::retention::Retention;
+use tidings_types::version::ClusterVersion;
 
 /// Maximum size of a Raft message, unless a single entry is larger.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
@@ -35,6 +36,8 @@ pub struct ReplicaOptions {
     pub retention: Retention,
     /// The time in which the bytes of an erasure should leave the files. A wipe begins after half of it.
     pub wipe_within: Duration,
+    /// The highest cluster version to which this node agrees.
+    pub version_max: ClusterVersion,
     /// The write buffer of the store is flushed at this size.
     pub flush_bytes: usize,
     /// With this many bytes in the write buffer, a follower refuses entries. From half of it on, a leader slows
@@ -91,6 +94,7 @@ impl ReplicaOptions {
             uncommitted_bytes_max,
             retention,
             wipe_within: WIPE_WITHIN,
+            version_max: ClusterVersion::NEWEST,
             flush_bytes,
             buffer_bytes_max,
         }

@@ -29,6 +29,7 @@ use tidings_types::id::{NodeId, Token};
 use tidings_types::limits::TICK;
 use tidings_types::offset::{LogIndex, Term};
 use tidings_types::retention::Retention;
+use tidings_types::version::ClusterVersion;
 
 use crate::admission::BufferShares;
 use crate::apply::{Applier, topic_starts};
@@ -81,6 +82,7 @@ pub struct Replica {
     forgotten_at_start: LogIndex,
     clock: ClusterClock,
     retention: Retention,
+    version_max: ClusterVersion,
     reader: Reader,
     /// The term in which raft-rs has elected it.
     elected: Option<Term>,
@@ -117,6 +119,7 @@ impl Replica {
             consensus: Consensus::new(&options, storage, store),
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
+            version_max: options.version_max,
             forgotten_at_start: applier.state().last_forgotten_erasure(),
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
@@ -371,6 +374,11 @@ impl Replica {
                 }
             }
             self.emit(out);
+            if let Some(job) =
+                self.consensus.log_mut().raise_version(self.applier.state().version())
+            {
+                self.consensus.write(job, out);
+            }
             self.consensus.settle_recovery(out);
             if let Err(damage) = self.check_store() {
                 return self.halt(damage, out);
@@ -468,7 +476,12 @@ impl Replica {
     }
 
     fn halt(&mut self, damage: Damage, out: &mut Vec<Output>) {
-        tracing::error!("replica halted: {damage}. Replace this node with one that has a new id");
+        match damage {
+            Damage::Version(_) => tracing::error!("replica halted: {damage}"),
+            _ => tracing::error!(
+                "replica halted: {damage}. Replace this node with one that has a new id"
+            ),
+        }
         self.emit(out);
         self.damage = Some(damage);
         self.leadership_lost(out);
@@ -660,6 +673,11 @@ impl Replica {
             return Err(RemovalRefused::Busy);
         }
         self.consensus.nodes().removal(nodes, successor)
+    }
+
+    /// See [`ReplicaOptions::version_max`].
+    pub const fn version_max(&self) -> ClusterVersion {
+        self.version_max
     }
 
     /// How each member is doing, this replica included. Empty unless it leads.

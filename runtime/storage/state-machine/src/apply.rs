@@ -41,13 +41,14 @@ use tidings_types::effect::{
 use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
 use tidings_types::layout::acks::{AckRange, Acks, cut_message};
-use tidings_types::layout::command::DeadLetter;
+use tidings_types::layout::command::{Command, DeadLetter};
 use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::layout::entry::{EntryData, SectionKind};
 use tidings_types::layout::records::{EVENT_FIXED_BYTES, Records};
 use tidings_types::layout::reply;
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::offset::{LogIndex, Offset};
+use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::group::group_mut;
@@ -61,6 +62,17 @@ use crate::state::StateMachine;
 /// frees the disk.
 const FULL_DISK_DEAD_LETTER_BYTES: u64 = 256 * 1_024;
 
+/// Why a committed entry cannot be applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ApplyError {
+    /// The crc of the entry rules that out.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// From this entry on, only a newer program gets the same state as the other replicas.
+    #[error(transparent)]
+    Version(#[from] UnknownVersion),
+}
+
 impl StateMachine {
     /// Applies a committed entry and appends its effects. An entry without data, which a new leader
     /// proposes at the start of its term, only changes [`StateMachine::applied`].
@@ -70,7 +82,7 @@ impl StateMachine {
     /// checked: the leader has checked the events before, and every reader does so again.
     ///
     /// # Errors
-    /// If the entry itself is malformed, which its crc rules out; nothing is changed.
+    /// If the entry itself is malformed, or raises the version beyond this program; nothing is changed.
     ///
     /// # Panics
     /// If the entry was applied before.
@@ -79,13 +91,17 @@ impl StateMachine {
         index: LogIndex,
         data: &Bytes,
         effects: &mut Vec<Effect>,
-    ) -> Result<(), Malformed> {
+    ) -> Result<(), ApplyError> {
         assert!(self.applied < index, "entries are applied once and in order");
         if data.is_empty() {
             self.applied = index;
             return Ok(());
         }
         let entry = EntryData::parse(data.clone())?;
+        let commands = entry.sections.iter().filter(|it| it.kind == SectionKind::Command);
+        if let Some(raised) = commands.filter_map(|it| Command::raised_version(&it.body)).max() {
+            ClusterVersion::known(raised.max(self.version).get().into())?;
+        }
         self.applied = index;
         self.ts_ms = self.ts_ms.max(entry.ts_ms);
         self.log_bytes += data.len() as u64;

@@ -1,6 +1,6 @@
 //! Encodes the replicated state for checkpoints.
 //!
-//! The encoding is bincode of the state; the checkpoint file has the version. Equal states give equal
+//! The encoding is bincode of the state, which begins with its version. Equal states give equal
 //! bytes, so the hash of the bytes is the digest of the state. Derived fields are not stored but
 //! rebuilt. Decoding validates everything that applying entries relies on.
 
@@ -19,6 +19,7 @@ use tidings_types::limits::{
 };
 use tidings_types::offset::LogIndex;
 use tidings_types::retry::RetryClass;
+use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::id_table::KNOWN_ID_BYTES;
@@ -87,6 +88,9 @@ pub enum DecodeError {
     /// The bytes are corrupt.
     #[error(transparent)]
     Codec(#[from] codec::DecodeError),
+    /// Another release has written the state.
+    #[error(transparent)]
+    Version(#[from] UnknownVersion),
     /// The decoded state breaks an invariant.
     #[error("inconsistent {what}")]
     Unsound { what: &'static str },
@@ -108,6 +112,9 @@ impl StateMachine {
     /// Decodes and validates a state from [`StateMachine::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let unsound = |what| DecodeError::Unsound { what };
+        if let Some(&number) = bytes.first_chunk() {
+            ClusterVersion::known(u16::from_le_bytes(number).into())?;
+        }
         let mut state: Self = codec::decode_checkpoint(bytes)?;
         if !state.topics.restore(state.ts_ms) || state.cell().is_some_and(|cell| !cell.is_valid()) {
             return Err(unsound("topics"));
@@ -197,12 +204,17 @@ mod tests {
         state
     }
 
-    /// Checkpoints outlive the program that wrote them, so these bytes and this hash must only
-    /// change together with the format of the data directory.
+    /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
-    fn encoding_never_changes_within_a_format() {
-        assert_eq!(StateMachine::new().encode(), [0; 331]);
-        assert_eq!(sample().digest(), 0xdd088f16373d4db4);
+    fn encoding_never_changes_within_a_version() {
+        assert_eq!(StateMachine::new().encode(), [&[15, 0][..], &[0; 331]].concat());
+        assert_eq!(xxh3_64(&sample().encode()[2..]), 0xdd088f16373d4db4);
+    }
+
+    #[test]
+    fn a_state_of_a_newer_version_is_not_taken_for_damage() {
+        let refused = StateMachine::decode(b"\xE8\x03and fields of that version");
+        assert_eq!(refused, Err(DecodeError::Version(UnknownVersion(1_000))));
     }
 
     /// A rejoining member must know how often it was removed, also after a restart.

@@ -146,6 +146,10 @@ mod patterns_test;
 #[cfg(test)]
 mod wipes_test;
 
+#[cfg(test)]
+mod versions_test;
+
+pub use apply::ApplyError;
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
 pub use instances::{Credentials, Instance};

@@ -569,6 +569,7 @@ impl Model {
             }
             Command::CancelScheduled { .. } => Err(Refused::Malformed),
             Command::ShrinkTopics(_) => unreachable!("`retention_test` covers archived sizes"),
+            Command::RaiseVersion(_) => unreachable!("`versions_test` covers versions"),
             Command::JoinCells { .. } => unreachable!("`cells_test` covers cells"),
             Command::CreateAuditTopic | Command::AppendAudit { .. } => {
                 unreachable!("the tests of the gateway cover the audit topic")

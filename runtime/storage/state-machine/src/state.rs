@@ -13,6 +13,7 @@ use tidings_types::erasure::{Erasure, ErasureScope};
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
+use tidings_types::version::ClusterVersion;
 
 use crate::ancestry::Ancestry;
 use crate::cron::CronTable;
@@ -37,6 +38,8 @@ use crate::topics::Topics;
 /// copied when one of the clones changes them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateMachine {
+    /// It stays the first field, so that every program can tell whether it can read the other fields.
+    pub(crate) version: ClusterVersion,
     pub(crate) applied: LogIndex,
     pub(crate) ts_ms: u64,
     pub(crate) topics: Topics,
@@ -77,6 +80,11 @@ impl StateMachine {
     /// The state before the first entry.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Decides which formats and commands the cluster may use.
+    pub const fn version(&self) -> ClusterVersion {
+        self.version
     }
 
     /// The last applied entry.

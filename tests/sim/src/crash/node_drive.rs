@@ -19,6 +19,7 @@ use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Token, WorkerId};
 use tidings_types::limits::{PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EVENTS};
 use tidings_types::seam::SplitMix;
+use tidings_types::version::ClusterVersion;
 
 use crate::crash::node_promises::{NodePromises, Sent};
 use crate::crash::subject::Stop;
@@ -95,7 +96,7 @@ impl<'a> Node<'a> {
         if node.process.leader() != Leader::This {
             return Err(Stop::wrong("a lone voter does not lead"));
         }
-        node.input(Input::LinkUp { peer: CLIENT, version: 2 })?;
+        node.input(Input::LinkUp { peer: CLIENT, version: ClusterVersion::NEWEST })?;
         node.input(Input::Message {
             from: CLIENT,
             message: Message::FindLeader(CommitMark::default()),

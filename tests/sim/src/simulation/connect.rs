@@ -2,6 +2,7 @@
 
 use tidings_core::{Input, Message};
 use tidings_types::id::NodeId;
+use tidings_types::version::ClusterVersion;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::links::{Admission, ProcessKey};
@@ -96,7 +97,7 @@ impl Simulation {
         running.links.insert(peer, link);
         running.admissions.extend(admission.map(|admission| (peer, admission)));
         self.disturb();
-        self.send_input(at, Input::LinkUp { peer, version: 2 });
+        self.send_input(at, Input::LinkUp { peer, version: ClusterVersion::NEWEST });
     }
 
     /// Sends a message to a process, if there is a link to it.

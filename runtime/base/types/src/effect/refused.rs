@@ -18,6 +18,7 @@ use crate::name::{CredentialName, TopicName};
 use crate::offset::{LogIndex, Offset};
 use crate::retry::RetryClass;
 use crate::share::ShareExceeded;
+use crate::version::ClusterVersion;
 
 /// Why the outcome of an event was refused.
 ///
@@ -227,6 +228,10 @@ pub enum Refused {
     Cell(Box<CellConflict>),
     #[error(transparent)]
     ForeignKey(ForeignKey),
+    #[error(
+        "this needs cluster version {needed}; upgrade all nodes first, and see `tidings status` for the progress"
+    )]
+    NeedsUpgrade { needed: ClusterVersion },
 }
 
 impl DiskShares {
@@ -309,6 +314,7 @@ impl Refused {
             | Self::SchemaTooLarge { .. }
             | Self::TooManySchemas
             | Self::TopicInUse { .. }
+            | Self::NeedsUpgrade { .. }
             | Self::Malformed => RetryClass::Never,
         }
     }

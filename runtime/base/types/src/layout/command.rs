@@ -1,6 +1,6 @@
 //! A command section: an administrative change, as bincode of a versioned enum.
 //!
-//! Variant numbers are persisted: variants may only be added at the end.
+//! Variant numbers are persisted: variants may only be added at the end, and with a new [version](Command::since).
 
 use std::collections::BTreeMap;
 
@@ -23,6 +23,7 @@ use crate::name::{CredentialName, GroupName, TopicName};
 use crate::offset::{GroupEpoch, LogIndex, Offset};
 use crate::retention::{ArchivedSize, Retention, TopicRetention};
 use crate::schema::RegisteredSchema;
+use crate::version::ClusterVersion;
 
 /// A command with the version of its encoding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -305,6 +306,8 @@ pub enum Command {
         /// A records section. It must be the last field: the log reads it from the end of the command.
         records: Bytes,
     },
+    /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
+    RaiseVersion(ClusterVersion),
 }
 
 /// A change to one credential. The order is persisted.
@@ -440,6 +443,69 @@ impl Command {
         }
     }
 
+    /// The first cluster version with this command. A cluster with a lower version refuses it, because its older nodes
+    /// could not apply it.
+    pub const fn since(&self) -> ClusterVersion {
+        match self {
+            Self::CreateTopic { .. }
+            | Self::CreateGroup { .. }
+            | Self::JoinGroup { .. }
+            | Self::LeaveGroup { .. }
+            | Self::Redrive { .. }
+            | Self::Checkpoint
+            | Self::Purge { .. }
+            | Self::RejoinGroup { .. }
+            | Self::RetryNow { .. }
+            | Self::DiscardDeadLetters { .. }
+            | Self::EditDeadLetter { .. }
+            | Self::SetPaused { .. }
+            | Self::Seek { .. }
+            | Self::AddDeadLetter { .. }
+            | Self::ReportCrash { .. }
+            | Self::Trim { .. }
+            | Self::SetRetention { .. }
+            | Self::RemoveGroup { .. }
+            | Self::RemoveTopic { .. }
+            | Self::Schedule { .. }
+            | Self::AddDeadLetterEmitting { .. }
+            | Self::CancelScheduled { .. }
+            | Self::ForgetType { .. }
+            | Self::ChangeCredential { .. }
+            | Self::OpenInstance { .. }
+            | Self::CloseInstance { .. }
+            | Self::Unsubscribe { .. }
+            | Self::FireTimers { .. }
+            | Self::ResetState { .. }
+            | Self::RemoveScheduled { .. }
+            | Self::SetDeadLetterQuota { .. }
+            | Self::RegisterSchema { .. }
+            | Self::RemoveSchemas { .. }
+            | Self::SetStateLimit { .. }
+            | Self::SetDiskShares(_)
+            | Self::RetractCrash { .. }
+            | Self::OnBehalfOf { .. }
+            | Self::CountPublished { .. }
+            | Self::AppendFromSource { .. }
+            | Self::RequestCron(_)
+            | Self::ChangeCron(_)
+            | Self::SkipEvents { .. }
+            | Self::Erase { .. }
+            | Self::ShrinkTopics(_)
+            | Self::ReportWipes { .. }
+            | Self::JoinCells { .. }
+            | Self::CreateAuditTopic
+            | Self::AppendAudit { .. }
+            | Self::RaiseVersion(_) => ClusterVersion::FIRST,
+        }
+    }
+
+    /// The version in an encoded [`Command::RaiseVersion`]. It does not decode long commands.
+    pub fn raised_version(bytes: &[u8]) -> Option<ClusterVersion> {
+        // Two variant numbers, and the version.
+        let bytes: &[u8; 10] = bytes.try_into().ok()?;
+        if let Ok(Self::RaiseVersion(version)) = Self::parse(bytes) { Some(version) } else { None }
+    }
+
     pub fn encode(self) -> Vec<u8> {
         codec::encode(&VersionedCommand::V1(self))
     }
@@ -486,6 +552,10 @@ mod tests {
         let golden = [&golden[..], &edited.encode()].concat();
         let edit = Command::EditDeadLetter { group, read_at, n_bytes_before: 6, edited };
         assert_eq!(edit.encode(), golden);
+        // It is the last command of the first version, so its number also pins the count of those commands.
+        let raise = Command::RaiseVersion(ClusterVersion::new(16)).encode();
+        assert_eq!(raise, [0, 0, 0, 0, 48, 0, 0, 0, 16, 0]);
+        assert_eq!(Command::raised_version(&raise), Some(ClusterVersion::new(16)));
         let pause = Command::SetPaused { group, is_paused: true };
         assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");
         let dead_letters = DeadLetterCount::default();

@@ -418,6 +418,7 @@ fn kind_of(command: &Command) -> u8 {
         Command::JoinCells { .. } => 45,
         Command::CreateAuditTopic => 46,
         Command::AppendAudit { .. } => 47,
+        Command::RaiseVersion(_) => 48,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::mem;
 
 use tidings_replica::{Input as ReplicaInput, MembershipChange, StepTime};
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::{GroupId, Token};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
@@ -17,10 +17,6 @@ use crate::process::memberships::{JoinOutcome, REPLY_TIMEOUT, RETRY_INTERVAL};
 use crate::process::requests::Requester;
 use crate::process::{Drain, Process, Work};
 use crate::task::scheduled::ScheduledId;
-
-/// Version of the messages between nodes from which on nodes can be added and removed. Older
-/// versions cannot read these changes.
-const CHANGES_SINCE: u16 = 2;
 
 impl<R> Process<R> {
     pub(super) fn command(
@@ -48,6 +44,13 @@ impl<R> Process<R> {
         let token = self.requests.issue_for(requester);
         match self.leader() {
             Leader::This => self.take_command(now, (token, command), out),
+            // An older leader could not decode the message, and would close the link.
+            Leader::Peer(to)
+                if self.search.version_of(to).is_some_and(|it| it < command.since()) =>
+            {
+                let refused = Refused::NeedsUpgrade { needed: command.since() };
+                self.reply(now, token, Err(CommandFailure::Refused(refused)), out);
+            }
             Leader::Peer(to) => {
                 out.push(Output::Send { to, message: Message::Command { id: token, command } });
             }
@@ -125,7 +128,7 @@ impl<R> Process<R> {
 
     /// Asks the leader to add this node to the cluster, or adds the nodes that have asked.
     pub(super) fn join_cluster(&mut self, now: StepTime, out: &mut Vec<Output<R>>) {
-        let Some(replica) = self.replica().filter(|_| self.search.all_know(CHANGES_SINCE)) else {
+        let Some(replica) = self.replica() else {
             return;
         };
         match self.leader() {

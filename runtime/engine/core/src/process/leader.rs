@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tidings_types::id::NodeId;
 use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::version::ClusterVersion;
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum pause after a leader was lost.
@@ -30,7 +31,7 @@ pub enum Leader {
 pub(crate) struct LeaderSearch {
     leader: Leader,
     /// Processes with a link to this process, and their versions.
-    linked: BTreeMap<NodeId, u16>,
+    linked: BTreeMap<NodeId, ClusterVersion>,
     asked: Option<NodeId>,
     ask_at: Duration,
     rng: SplitMix,
@@ -46,13 +47,13 @@ impl LeaderSearch {
         self.leader
     }
 
-    pub(crate) fn link_up(&mut self, peer: NodeId, version: u16) {
+    pub(crate) fn link_up(&mut self, peer: NodeId, version: ClusterVersion) {
         self.linked.insert(peer, version);
     }
 
-    /// Whether all linked processes understand this version.
-    pub(crate) fn all_know(&self, version: u16) -> bool {
-        self.linked.values().all(|of_peer| version <= *of_peer)
+    /// The highest cluster version to which a node agrees. `None` without a link to it.
+    pub(crate) fn version_of(&self, peer: NodeId) -> Option<ClusterVersion> {
+        self.linked.get(&peer).copied()
     }
 
     pub(crate) fn link_down(&mut self, peer: NodeId) {

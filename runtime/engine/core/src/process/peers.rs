@@ -151,7 +151,9 @@ impl<R> Process<R> {
                 self.connected_peers.set_session(from, session);
                 self.work.push_back(Work::FromMember(from, session, message));
             }
-            Message::JoinCluster => drop(self.joining.insert(from)),
+            Message::JoinCluster if self.knows_cluster_version(from) => {
+                self.joining.insert(from);
+            }
             _ => {}
         }
     }

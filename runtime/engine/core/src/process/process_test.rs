@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tidings_log::{Identity, LogOptions, MemoryDisk, OpenedLog, Writer};
 use tidings_replica::{CommitMark, RecoveredLog, Replica, ReplicaOptions, StepTime};
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, GroupId, Incarnation, NodeId, Token, TopicId, WorkerId};
 use tidings_types::layout::command::{Command, GroupStart};
@@ -14,6 +14,7 @@ use tidings_types::limits::{CALL_TIMEOUT, PAYLOAD_BYTES_DEFAULT, TRACKED_POOL_EV
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::seam::SplitMix;
 use tidings_types::sync::ByteGate;
+use tidings_types::version::ClusterVersion;
 
 use crate::declaration::Declaration;
 use crate::input::Input;
@@ -202,7 +203,7 @@ fn leader_does_not_connect_a_process_with_another_history() {
 fn command_goes_to_the_leader_and_its_loss_is_reported() {
     let mut node = Node::with(None, None);
     node.step(Input::Command { command: Command::Checkpoint, reply: 7 });
-    node.step(Input::LinkUp { peer: PEER, version: 2 });
+    node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     node.now = Duration::from_secs(1);
     node.step(Input::Wake);
     let asked =
@@ -217,6 +218,31 @@ fn command_goes_to_the_leader_and_its_loss_is_reported() {
     node.step(Input::LinkDown(PEER));
     assert_eq!(node.reply(), Some((7, Err(CommandFailure::Unknown))));
     assert_eq!(node.process.leader(), Leader::Unknown);
+}
+
+/// The leader would close the link, and so interrupt all other work of this process.
+#[test]
+fn command_is_not_sent_to_a_leader_that_is_too_old_for_it() {
+    let mut node = Node::with(None, None);
+    node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::new(1) });
+    node.now = Duration::from_secs(1);
+    node.step(Input::Wake);
+    node.step(Input::Message { from: PEER, message: Message::IsLeader });
+    node.step(Input::Command { command: Command::Checkpoint, reply: 7 });
+    let refused = Refused::NeedsUpgrade { needed: ClusterVersion::FIRST };
+    assert_eq!(node.reply(), Some((7, Err(CommandFailure::Refused(refused)))));
+}
+
+/// A node can go back to the older program just after the leader has seen it with the newer program.
+#[test]
+fn unknown_version_halts_the_replica_without_a_loss() {
+    let mut node = Node::lone();
+    node.step(Input::Command {
+        command: Command::RaiseVersion(ClusterVersion::new(999)),
+        reply: 7,
+    });
+    let has_halted = |it: &Output<u32>| matches!(it, Output::Damaged(damage) if !damage.is_loss());
+    assert!(node.outputs.iter().any(has_halted), "{:?}", node.outputs);
 }
 
 /// The events of one entry must be delivered in pieces, otherwise heartbeats would wait for all of
@@ -267,7 +293,7 @@ fn restarted_worker_gets_nothing_of_its_earlier_start() {
 #[test]
 fn busy_process_leaves_no_group_early() {
     let mut node = Node::with(None, None);
-    node.step(Input::LinkUp { peer: PEER, version: 2 });
+    node.step(Input::LinkUp { peer: PEER, version: ClusterVersion::NEWEST });
     node.now = Duration::from_secs(1);
     node.step(Input::Wake);
     node.step(Input::Message { from: PEER, message: Message::IsLeader });

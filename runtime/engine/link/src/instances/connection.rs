@@ -16,6 +16,7 @@ use std::{fmt, io};
 use bytes::{BufMut, Bytes};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::limits::{FRAME_BYTES_MAX, LINK_PING_INTERVAL, LINK_UNCONFIRMED_BYTES_MAX};
+use tidings_types::version::ClusterVersion;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
@@ -48,6 +49,8 @@ pub struct Connection {
     pub(super) binding: Key,
     /// The address of the other side.
     pub address: String,
+    /// The newest cluster version that the other side knows, once the handshake has told it.
+    pub version: ClusterVersion,
 }
 
 /// How a connection has ended.
@@ -123,7 +126,7 @@ impl Connection {
         binding: [u8; 32],
         address: String,
     ) -> Self {
-        Self { stream: Box::new(stream), binding, address }
+        Self { stream: Box::new(stream), binding, address, version: ClusterVersion::FIRST }
     }
 
     /// Sends messages of the handshake.

@@ -13,10 +13,13 @@ use tidings_types::effect::Refused;
 use tidings_types::id::{ClusterId, Incarnation, InstanceNonce, NodeId};
 use tidings_types::limits::INSTANCE_SILENT_MAX;
 use tidings_types::name::CredentialName;
+use tidings_types::version::ClusterVersion;
 
-use crate::hello::{OLDEST_VERSION, VERSION};
 use crate::instances::connection::Connection;
 use crate::instances::secret::{Key, Secret, is_client_proof, server_proof};
+
+const OLDEST_VERSION: u16 = ClusterVersion::FIRST.get();
+const VERSION: u16 = ClusterVersion::NEWEST.get();
 
 /// The node at the other side of a connection. It is proved only by an [`Admission`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,6 +180,7 @@ fn versions() -> Vec<u8> {
 
 async fn check_versions(connection: &mut Connection) -> Result<(), HandshakeError> {
     let (oldest, newest) = read(connection).await?;
+    connection.version = ClusterVersion::new(newest);
     let have_one_in_common = oldest <= VERSION && OLDEST_VERSION <= newest;
     if have_one_in_common { Ok(()) } else { Err(HandshakeError::Version { oldest, newest }) }
 }

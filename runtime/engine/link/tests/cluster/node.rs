@@ -13,6 +13,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tidings_link::remote::{self, BoxedDowncastErr, SerializedMessage};
 use tidings_link::{Carrier, LinkEvent, LinkOptions, Links, certs};
 use tidings_types::id::{Incarnation, NodeId};
+use tidings_types::version::ClusterVersion;
 use tokio::runtime::Builder;
 
 /// Travels as one argument: `node=1 incarnation=1 nodes=… certs=…`.
@@ -61,6 +62,7 @@ impl Settings {
             incarnation: Incarnation::new(self.incarnation),
             cluster: certs::cluster_id(&self.certs).unwrap(),
             is_relaxed: self.is_relaxed,
+            version_max: ClusterVersion::NEWEST,
             address: peers.remove(&NodeId::new(self.node)).unwrap(),
             peers,
             proxies: BTreeMap::new(),

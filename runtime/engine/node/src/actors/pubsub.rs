@@ -453,7 +453,8 @@ impl PubSubActor {
             error!(%error, "could not mark the directory as damaged");
         }
         self.shared.is_draining.store(true, Ordering::Relaxed);
-        for &peer in state.peers.linked.keys() {
+        // The other nodes would advise replacing a node that only needs a newer program.
+        for &peer in state.peers.linked.iter().filter(|_| !matches!(damage, Damage::Version(_))) {
             self.shared.send(peer, PeerMessage::Halted { reason: damage.to_string() });
         }
         self.shared.core.spawn(async {

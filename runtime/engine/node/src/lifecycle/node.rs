@@ -43,6 +43,7 @@ use tidings_types::limits::{
 use tidings_types::name::GroupOwner;
 pub use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
+use tidings_types::version::ClusterVersion;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
@@ -85,6 +86,8 @@ pub struct NodeOptions {
     pub cell: Option<CellSettings>,
     /// Triples the heartbeat and election timeouts, for slow or overloaded machines.
     pub relaxed: bool,
+    /// The highest cluster version to which this node agrees; at most [`ClusterVersion::NEWEST`].
+    pub version_max: ClusterVersion,
     /// Allows [`NodeHandle::advance_time`]. Only for a lone node without a port for instances, because other
     /// processes would not follow.
     pub can_skip_time: bool,
@@ -147,6 +150,7 @@ impl NodeOptions {
             store: None,
             cell: None,
             relaxed: false,
+            version_max: ClusterVersion::NEWEST,
             can_skip_time: false,
             drain_timeout: DRAIN_TIMEOUT,
             payload_bytes: PAYLOAD_BYTES_DEFAULT,
@@ -404,6 +408,7 @@ fn link_options(options: &NodeOptions, identity: Identity) -> Option<LinkOptions
         incarnation,
         cluster,
         is_relaxed: options.relaxed,
+        version_max: options.version_max,
         address,
         peers,
         proxies,
@@ -551,6 +556,7 @@ fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartErr
         timeouts,
         retention: options.retention,
         wipe_within: options.wipe_within,
+        version_max: options.version_max,
         ..replica_options
     };
     let now = StepTime { mono: clock.now(), wall_ms: clock.wall_ms() };

@@ -27,7 +27,7 @@ pub(crate) enum PeerMessage {
     /// The sender is shutting down. Until it is drained, it needs a majority to commit the outcomes
     /// of its handlers.
     ShuttingDown { is_drained: bool },
-    /// The receiver was removed from the cluster for good. From version 2 on.
+    /// The receiver was removed from the cluster for good.
     Removed,
     /// Asks for the receiver's wall time.
     AskTime {

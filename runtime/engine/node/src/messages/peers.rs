@@ -14,9 +14,7 @@ use crate::messages::peer_message::PeerReply;
 pub(crate) type PeerResult = Result<PeerReply, CommandError>;
 
 pub(crate) struct Peers {
-    /// The linked nodes, with the newest version of the messages between nodes that they
-    /// understand.
-    pub(crate) linked: BTreeMap<NodeId, u16>,
+    pub(crate) linked: BTreeSet<NodeId>,
     /// How many nodes were removed from the cluster when that was last looked at.
     pub(crate) n_removed: usize,
     pub(crate) requests: PendingRequests,
@@ -32,7 +30,7 @@ pub(crate) struct Peers {
 impl Peers {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
         Self {
-            linked: BTreeMap::new(),
+            linked: BTreeSet::new(),
             n_removed: 0,
             // A late reply to the last process of this node must match no request of this node.
             requests: PendingRequests {

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::{Incarnation, NodeId};
 use tidings_types::limits::{MEMBER_RECEIVED_BYTES, MEMBER_UNRECEIVED_BYTES_MAX};
+use tidings_types::version::ClusterVersion;
 
 use crate::messages::peer_message::{PeerMessage, RelayedEvent, RelayedLink};
 
@@ -228,6 +229,11 @@ impl Carrier for RelayCarrier {
 
     fn links(&self) -> Vec<LinkInfo> {
         Vec::new()
+    }
+
+    fn version_of(&self, peer: NodeId) -> ClusterVersion {
+        let of_host = self.relay.carrier.as_ref().filter(|_| peer != self.relay.node);
+        of_host.map_or(ClusterVersion::NEWEST, |carrier| carrier.version_of(peer))
     }
 
     fn certificates(&self) -> Option<CertificateStatus> {

@@ -29,6 +29,7 @@ use tidings_types::limits::{
 };
 use tidings_types::name::CredentialName;
 use tidings_types::seam::{Rng, SplitMix};
+use tidings_types::version::ClusterVersion;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -134,6 +135,8 @@ struct Links {
     /// The nodes of the cluster, as far as they are known.
     nodes: BTreeSet<NodeId>,
     up: BTreeMap<NodeId, (SocketAddr, Sender)>,
+    /// The newest cluster version that each node knew at its last link.
+    versions: BTreeMap<NodeId, ClusterVersion>,
     /// The latest addresses of each name. They stay in use while a lookup is slow or fails.
     addresses: BTreeMap<String, Vec<SocketAddr>>,
     /// The names whose lookup is running.
@@ -423,6 +426,7 @@ impl Uplink {
             }
             links.up.insert(node, (address, sender));
             links.met.insert(node);
+            links.versions.insert(node, connection.version);
             links.problems.remove(&address.to_string());
         }
         // This fails only if the instance is stopping.
@@ -495,7 +499,7 @@ impl Carrier for Uplink {
             LinkInfo {
                 peer,
                 address: link.map(|(address, _)| address.to_string()).unwrap_or_default(),
-                version: None,
+                version: links.versions.get(&peer).copied(),
                 is_up: link.is_some(),
                 down_for: None,
                 round_trip: None,

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tidings_link::{Body, Carrier, CertificateStatus, LinkEvent, LinkInfo};
 use tidings_types::id::NodeId;
 use tidings_types::seam::Clock;
+use tidings_types::version::ClusterVersion;
 use tokio::runtime::Handle;
 
 use crate::handle::NodeHandle;
@@ -166,8 +167,6 @@ struct TestCarrier {
 }
 
 const ID_BYTES: usize = 4;
-/// All nodes of a test are equal.
-const VERSION: u16 = u16::MAX;
 
 impl Carrier for TestCarrier {
     fn send(&self, to: NodeId, body: Body) {
@@ -211,7 +210,7 @@ impl Carrier for TestCarrier {
         let info = |&peer: &NodeId| LinkInfo {
             peer,
             address: peer.to_string(),
-            version: Some(VERSION),
+            version: Some(ClusterVersion::NEWEST),
             is_up: state.is_linked(self.own, peer),
             down_for: None,
             round_trip: Some(2 * state.delay),

@@ -36,7 +36,7 @@ pub(super) fn apply(
     stored_ms: u64,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let command = Command::parse(body).map_err(|_| Refused::Malformed)?;
+    let command = parse(state, body)?;
     let losses = losses::of_command(state, &command);
     let (last_topic, n_groups) = (state.topics.last_id(), state.groups.len());
     let changes_scope_or_room = matches!(
@@ -56,6 +56,13 @@ pub(super) fn apply(
     }
     losses.into_iter().for_each(|loss| state.losses.add(loss, state.ts_ms, stored_ms));
     Ok(reply)
+}
+
+/// Decodes a command, and refuses it if an older replica of this cluster may be unable to decode it.
+pub(super) fn parse(state: &StateMachine, bytes: &[u8]) -> Result<Command, Refused> {
+    let command = Command::parse(bytes).map_err(|_| Refused::Malformed)?;
+    let needed = command.since();
+    if needed <= state.version { Ok(command) } else { Err(Refused::NeedsUpgrade { needed }) }
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
@@ -138,6 +145,10 @@ fn execute(
             let found = group_mut(&mut state.groups, group)?;
             (found.is_paused, found.idle_since_ms) = (is_paused, state.ts_ms);
             effects.push(Effect::Paused { group, is_paused });
+            Ok(CommandReply::Done)
+        }
+        Command::RaiseVersion(version) => {
+            state.version = state.version.max(version);
             Ok(CommandReply::Done)
         }
         Command::Checkpoint => {
@@ -243,7 +254,7 @@ fn apply_on_behalf_of(
     command: &[u8],
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let command = Command::parse(command).map_err(|_| Refused::Malformed)?;
+    let command = parse(state, command)?;
     let command = patterns::expand(state, command, Some(credential))?;
     state.check_shares(credential, &command).inspect_err(|refused| {
         if let &Refused::ShareExceeded(exceeded) = refused {

@@ -13,6 +13,7 @@ use tidings_types::layout::entry::SectionKind;
 use tidings_types::layout::key_transactions::KeyTransactions;
 use tidings_types::layout::records::Records;
 
+use super::command;
 use crate::state::StateMachine;
 
 /// For this time after an erasure, sections that store nothing are searched for its keys.
@@ -28,7 +29,7 @@ pub(super) fn is_watching(state: &StateMachine) -> bool {
 
 /// Looks at a section that was applied with these effects.
 pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, effects: &[Effect]) {
-    let mut keys = dropped_keys(kind, body.clone(), effects).unwrap_or_default();
+    let mut keys = dropped_keys(state, kind, body.clone(), effects).unwrap_or_default();
     let mut refused_topics = BTreeSet::new();
     for effect in effects {
         match effect {
@@ -52,7 +53,12 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
 }
 
 /// The keys whose data a section has, but may not have stored.
-fn dropped_keys(kind: SectionKind, body: Bytes, effects: &[Effect]) -> Option<BTreeSet<KeyDigest>> {
+fn dropped_keys(
+    state: &StateMachine,
+    kind: SectionKind,
+    body: Bytes,
+    effects: &[Effect],
+) -> Option<BTreeSet<KeyDigest>> {
     let sections = match (kind, effects) {
         (SectionKind::Records, [Effect::BatchReply(_)]) => vec![body],
         (SectionKind::Records, [.., Effect::BatchReply(reply)]) if !reply.duplicates.is_empty() => {
@@ -68,7 +74,7 @@ fn dropped_keys(kind: SectionKind, body: Bytes, effects: &[Effect]) -> Option<BT
         (SectionKind::Command, [.., Effect::CommandApplied { reply, .. }])
             if reply.as_ref().map_or(true, has_duplicates) =>
         {
-            published_by(Command::parse(&body).ok()?)
+            published_by(command::parse(state, &body).ok()?)
         }
         _ => return None,
     };

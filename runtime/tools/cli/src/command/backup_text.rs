@@ -75,9 +75,10 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         | BackupError::Read(_)
         | BackupError::Replay(_) => "use another node, or restore a backup",
         BackupError::InvalidExport { .. } => "use the version of tidings that the nodes run",
-        BackupError::EmptyLog | BackupError::Open(_) | BackupError::Io { .. } => {
-            "no earlier backup and no existing data directory was changed"
-        }
+        BackupError::Version { .. }
+        | BackupError::EmptyLog
+        | BackupError::Open(_)
+        | BackupError::Io { .. } => "no earlier backup and no existing data directory was changed",
     };
     CliError::Node {
         exit: 1,

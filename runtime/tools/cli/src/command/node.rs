@@ -291,6 +291,7 @@ pub(crate) fn nodes_table(nodes: &[NodeInfo]) -> String {
         "FSYNC P99",
         "DISK FREE",
         "ELECTIONS",
+        "TIDINGS",
         "SAFE TO STOP",
     ];
     let cells = |node: &NodeInfo| {
@@ -319,6 +320,7 @@ pub(crate) fn nodes_table(nodes: &[NodeInfo]) -> String {
             micros(node.fsync_p99_us),
             node.disk_free_bytes.map_or_else(|| "-".to_owned(), rounded),
             node.elections_won.to_string(),
+            node.version.clone(),
             format!("{safe}: {}", node.safe_to_stop_reason),
         ]
     };

@@ -102,7 +102,10 @@ fn show(status: &StatusInfo) -> String {
     let uptime = show_duration(Duration::from_millis(status.uptime_ms / 1_000 * 1_000));
     let mut lines = vec![
         format!("{node}   {readiness}   {role} in term {term}   tidings {version}   up {uptime}"),
-        format!("  cluster  {}   incarnation {}", status.cluster, status.incarnation),
+        format!(
+            "  cluster  {}   version {}   incarnation {}",
+            status.cluster, status.cluster_version, status.incarnation
+        ),
         format!("  data     {data}   log {}   space: {space}", rounded(status.log_bytes)),
         format!("  log      committed {}   applied {}", count(*commit), count(*applied)),
         format!(

@@ -17,7 +17,7 @@ impl PubSubActor {
     pub(super) fn compare_clocks(&self, now: Duration, state: &mut State) {
         if state.compare_clocks_at <= now {
             state.compare_clocks_at = now + COMPARE_INTERVAL;
-            state.peers.linked.keys().for_each(|&peer| self.ask_for_time(peer));
+            state.peers.linked.iter().for_each(|&peer| self.ask_for_time(peer));
             self.agree_on_time(state);
         }
     }

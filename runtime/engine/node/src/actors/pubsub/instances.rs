@@ -12,6 +12,7 @@ use tidings_types::codec::decode_shared;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{INSTANCE_READS_MAX, INSTANCE_WAITS_MAX};
 use tidings_types::share::Share;
+use tidings_types::version::ClusterVersion;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tracing::debug;
@@ -50,7 +51,11 @@ impl PubSubActor {
                     self.step(myself, Input::LinkDown(instance), state);
                 }
                 debug!(%instance, address = link.address, "instance connected");
-                self.step(myself, Input::LinkUp { peer: instance, version: 0 }, state);
+                self.step(
+                    myself,
+                    Input::LinkUp { peer: instance, version: ClusterVersion::FIRST },
+                    state,
+                );
             }
             _ if !links.is_up(&link) => {}
             InstanceEvent::Message(message, _permits) => match self.check_link(&link, state) {

@@ -23,8 +23,6 @@ use crate::messages::to_pubsub::ToPubSub;
 use crate::shared::{RequestHandler, Shared};
 use crate::telemetry::observer::IncidentKind;
 
-/// Version of the messages between nodes from which on a node is told that it was removed.
-const REMOVED_SINCE: u16 = 2;
 /// Size of one part of a reply.
 const PART_BYTES: usize = 1 << 20;
 
@@ -37,10 +35,9 @@ impl PubSubActor {
     ) {
         match event {
             LinkEvent::Up(peer) => {
-                let links = self.shared.carrier.as_ref().map(|carrier| carrier.links());
-                let link = links.into_iter().flatten().find(|link| link.peer == peer);
-                let version = link.and_then(|link| link.version).unwrap_or_default();
-                state.peers.linked.insert(peer, version);
+                let version =
+                    self.shared.carrier.as_ref().map(|it| it.version_of(peer)).unwrap_or_default();
+                state.peers.linked.insert(peer);
                 self.shared.relay.reset_window(peer);
                 self.ask_for_time(peer);
                 self.shared.lock_halted().remove(&peer);
@@ -144,7 +141,7 @@ impl PubSubActor {
         port: RpcReplyPort<PeerResult>,
         state: &mut State,
     ) {
-        if !state.peers.linked.contains_key(&peer) {
+        if !state.peers.linked.contains(&peer) {
             return send_reply(port, Err(CommandError::NotProposed));
         }
         let id = state.peers.requests.add(peer, port);
@@ -160,12 +157,9 @@ impl PubSubActor {
         let removed: BTreeSet<NodeId> = replica.removed().collect();
         state.peers.n_removed = removed.len();
         for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
-            match state.peers.linked.get(&link.peer) {
-                Some(version) if REMOVED_SINCE <= *version => {
-                    self.shared.send(link.peer, PeerMessage::Removed);
-                }
-                Some(_) => {}
-                None => carrier.forget(link.peer),
+            match state.peers.linked.contains(&link.peer) {
+                true => self.shared.send(link.peer, PeerMessage::Removed),
+                false => carrier.forget(link.peer),
             }
         }
     }
@@ -236,7 +230,7 @@ impl PubSubActor {
     /// Tells the other nodes whether this node still needs them for its shutdown.
     pub(super) fn leave(&self, is_drained: bool, state: &mut State) {
         state.peers.is_drained = Some(is_drained);
-        for &peer in state.peers.linked.keys() {
+        for &peer in &state.peers.linked {
             self.shared.send(peer, PeerMessage::ShuttingDown { is_drained });
         }
     }

@@ -1,0 +1,68 @@
+//! The cluster version: the formats, commands and messages that the processes of a cluster may use.
+//!
+//! It is part of the replicated state, and the leader raises it once every node knows a higher version. Until then a
+//! newer program writes nothing that the older program cannot read, so both run side by side, and a node can go back.
+//! CONTRIBUTING.md says how to add a version.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+/// A number that rises with each release that changes a format or the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterVersion(u16);
+
+impl ClusterVersion {
+    /// The version of tidings 0.1. Every log begins with it, so it never changes.
+    pub const FIRST: Self = Self(15);
+    /// The newest version that this program knows.
+    pub const NEWEST: Self = Self(15);
+
+    pub const fn new(number: u16) -> Self {
+        Self(number)
+    }
+
+    pub const fn get(self) -> u16 {
+        self.0
+    }
+
+    /// The version with this number.
+    ///
+    /// # Errors
+    /// If this program cannot read its data.
+    pub fn known(number: u32) -> Result<Self, UnknownVersion> {
+        let version = u16::try_from(number).ok().map(Self);
+        version.filter(|it| (Self::FIRST..=Self::NEWEST).contains(it)).ok_or(UnknownVersion(number))
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Data has the cluster version with this number, which this program cannot read. The data is not damaged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub struct UnknownVersion(pub u32);
+
+impl fmt::Display for UnknownVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (found, release, newest) = (self.0, env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST);
+        write!(f, "the data has cluster version {found}, ")?;
+        match u32::from(newest.0) < found {
+            true => write!(
+                f,
+                "and tidings {release} reads versions up to {newest}; use a newer tidings"
+            ),
+            false => write!(f, "from before tidings 0.1; use the program that wrote it"),
+        }
+    }
+}

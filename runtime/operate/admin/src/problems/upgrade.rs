@@ -1,0 +1,63 @@
+//! Problems of nodes that agree to different cluster versions.
+
+use tidings_api::{NodeInfo, ProblemInfo};
+
+use crate::problems::text::problem;
+
+/// An upgrade that waits for some nodes, or nodes that a finished upgrade has left behind.
+pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
+    let current = nodes.iter().map(|node| node.cluster_version).max()?;
+    let running = nodes.iter().filter(|node| node.state == "up" && 0 < node.cluster_version);
+    let newest = running.clone().map(|node| node.cluster_version_max).max()?;
+    let command = "tidings node ls".to_owned();
+    if let Some(too_old) = names(running.filter(|node| node.cluster_version_max < current)) {
+        let detail = format!(
+            "Such a node cannot join the cluster. Start a newer tidings on {too_old}, or remove the setting \
+             cluster.version_max there."
+        );
+        let title = format!("Cluster version {current} is too new for {too_old}");
+        return Some(ProblemInfo { detail, command, ..problem(3, "node_too_old", title) });
+    }
+    let awaited =
+        nodes.iter().filter(|node| node.state != "up" || node.cluster_version_max < newest);
+    let awaited = names(awaited).filter(|_| current < newest)?;
+    let detail = format!(
+        "Until all nodes run the newer tidings without cluster.version_max, the cluster keeps version {current}, \
+         and each node can go back."
+    );
+    let title = format!("The upgrade to cluster version {newest} waits for {awaited}");
+    Some(ProblemInfo { detail, command, ..problem(1, "upgrade_unfinished", title) })
+}
+
+/// `None` without a node.
+fn names<'a>(nodes: impl Iterator<Item = &'a NodeInfo>) -> Option<String> {
+    nodes.map(|node| node.name.clone()).reduce(|all, name| format!("{all}, {name}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn title(nodes: &[(&str, u16, u16)]) -> Option<String> {
+        let nodes =
+            nodes.iter().zip(1..).map(|(&(state, cluster_version, cluster_version_max), id)| {
+                NodeInfo {
+                    name: format!("n{id}"),
+                    state: state.to_owned(),
+                    cluster_version,
+                    cluster_version_max,
+                    ..NodeInfo::default()
+                }
+            });
+        of_versions(&nodes.collect::<Vec<_>>()).map(|problem| problem.title)
+    }
+
+    #[test]
+    fn the_nodes_that_need_an_upgrade_are_named() {
+        assert_eq!(title(&[("up", 15, 15), ("unreachable", 15, 16), ("up", 0, 0)]), None);
+        let waiting = title(&[("up", 15, 16), ("up", 15, 15), ("unreachable", 15, 16)]);
+        assert_eq!(waiting.unwrap(), "The upgrade to cluster version 16 waits for n2, n3");
+        let too_old = title(&[("up", 16, 16), ("up", 15, 15), ("up", 15, 16)]);
+        assert_eq!(too_old.unwrap(), "Cluster version 16 is too new for n2");
+    }
+}
