@@ -44,7 +44,7 @@ use crate::harness::bank::run::BankPlan;
 use crate::harness::bank::{run as bank_run, service as bank_service};
 use crate::harness::broker::FAILING_GROUP;
 use crate::harness::handler_script::{ATTEMPTS_MAX, dead_every};
-use crate::harness::nemesis::{NodeSetup, ServiceSetup, System};
+use crate::harness::nemesis::{NodeSetup, Releases, ServiceSetup, System};
 use crate::harness::payload::{SIZE_MAX, SIZE_MIN};
 use crate::harness::run::{self, RunPlan, Screen};
 use crate::harness::schedule::{self, Fault, Faults, Role, ScheduledFault, Victim};
@@ -178,7 +178,7 @@ pub struct Args {
     /// Workers of the slow service in each process
     #[arg(long, default_value_t = 16, conflicts_with = "publish", value_name = "N", value_parser = clap::value_parser!(u64).range(1..=GROUP_WORKERS_MAX as u64))]
     workers: u64,
-    /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if processes are restarted, replaced, added, scaled or deployed
+    /// Interval between SIGKILLs, varied by 30 %; 0s disables them; by default 15s, or 0s if processes are restarted, upgraded, replaced, added, scaled or deployed
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     kill_every: Option<Duration>,
     /// Which processes are killed, suspended and cut off
@@ -223,6 +223,9 @@ pub struct Args {
     /// Restart one process after the other at this interval, as for an update; --kill node or instance narrows that
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     restart_rolling: Duration,
+    /// Try an upgrade to this newer `tidings`, or newer build of your PROGRAM: roll back before the last node, and then upgrade all nodes
+    #[arg(long, conflicts_with_all = ["broker", "replace_every", "grow_to", "restore"], value_parser = parse_file, value_name = "BINARY")]
+    upgrade_to: Option<PathBuf>,
     /// Interval at which a node is lost with its data and replaced by a new one; 0s disables that
     #[arg(long, default_value = "0s", value_parser = parse_duration, value_name = "DURATION")]
     replace_every: Duration,
@@ -260,6 +263,7 @@ impl Args {
             || !self.deploy.is_empty()
             || !self.canary.is_empty()
             || self.is_stateless() && !self.pause_every.is_zero()
+            || self.upgrade_to.is_some()
             || self.grow_to.is_some();
         if is_changing { Duration::ZERO } else { KILL_INTERVAL }
     }
@@ -536,6 +540,9 @@ fn plan(
     let has_proxies = !args.partition_every.is_zero();
     let builder = Builder { dir: &dir, log: &log, has_proxies, nodes: &nodes, project, system };
     let mut system = builder.build(deployments)?;
+    if let Some((older, newer)) = program.first().zip(args.upgrade_to.clone()) {
+        system.releases = Releases { older: older.into(), newer };
+    }
     add_cells(&mut system, args, broker.as_ref(), &program, (&dir, &log))?;
     let history = folder.join(format!("{name}.jsonl"));
     let [load, check] = args.user_commands(file.as_ref(), project, &log);
@@ -563,8 +570,11 @@ fn plan_faults(args: &Args, seed: u64, faults: Faults) -> Vec<ScheduledFault> {
             let fault = Fault::Flood { kills_cell };
             planned.push(ScheduledFault { at, fault, victim: Victim::Leader });
         }
-        planned.sort_by_key(|planned| planned.at);
     }
+    if args.upgrade_to.is_some() {
+        planned.extend(schedule::upgrade(args.wall, faults.n_nodes, args.instances.unwrap_or(0)));
+    }
+    planned.sort_by_key(|planned| planned.at);
     planned
 }
 
@@ -727,6 +737,7 @@ fn command(args: &Args, seed: u64) -> String {
         ("outage-every", interval(args.outage_every), ""),
         ("scale-every", show_duration(args.scale_every), "0s"),
         ("restart-rolling", show_duration(args.restart_rolling), "0s"),
+        ("upgrade-to", args.upgrade_to.as_deref().map(path).unwrap_or_default(), ""),
         ("replace-every", show_duration(args.replace_every), "0s"),
         ("grow-to", args.grow_to.unwrap_or_default().to_string(), "0"),
         ("publish", args.publish.as_deref().map(path).unwrap_or_default(), ""),
@@ -747,6 +758,10 @@ fn command(args: &Args, seed: u64) -> String {
     let program: String =
         args.program.iter().map(|word| format!(" {}", shell_quote(word))).collect();
     format!("tidings verify --seed {seed}{flags}{restore}{external}{dashes}{program}")
+}
+
+fn parse_file(text: &str) -> std::io::Result<PathBuf> {
+    fs::canonicalize(text)
 }
 
 fn parse_event_size(text: &str) -> Result<u64, String> {

@@ -76,6 +76,13 @@ impl NodeCommand {
         self.through(tidings, "detached")
     }
 
+    /// Starts the program `new` in the place of `old`, through the same `tidings` binary.
+    pub fn replace_program(&mut self, old: &Path, new: &Path) {
+        if let Some(program) = self.arguments.iter_mut().find(|argument| *argument == old) {
+            *program = new.into();
+        }
+    }
+
     fn through(self, tidings: &Path, command: &str) -> Self {
         let mut arguments = vec![command.into(), "--".into(), self.path.into()];
         arguments.extend(self.arguments);

@@ -35,6 +35,7 @@ use crate::harness::recorder::Recorder;
 use crate::harness::schedule::{Fault, ScheduledFault, Victim};
 
 pub use cells::Flood;
+pub use changes::Releases;
 pub use dependencies::Dependency;
 pub use instances::ServiceSetup;
 
@@ -67,6 +68,7 @@ pub struct System {
     pub dependencies: Vec<Dependency>,
     /// Runs once the dependencies are ready.
     pub setup: Option<Hook>,
+    pub releases: Releases,
     /// Empty unless the run disturbs links.
     pub proxies: Proxies,
 }
@@ -125,6 +127,7 @@ pub(super) struct Nemesis {
     services: Vec<ServiceSetup>,
     dependencies: Vec<Dependency>,
     setup: Option<Hook>,
+    releases: Releases,
     network: Network,
     /// A killed node also loses its data: a broker has the events.
     loses_data: bool,
@@ -151,6 +154,7 @@ impl Nemesis {
             floods,
             services,
             dependencies,
+            releases,
             setup,
             proxies,
         }: System,
@@ -180,6 +184,7 @@ impl Nemesis {
             floods,
             services,
             dependencies,
+            releases,
             setup,
             network,
             loses_data,
@@ -299,7 +304,9 @@ impl Nemesis {
             Fault::Deploy => return self.deploy_next().await,
             Fault::StartCanaries => return self.start_canaries().await,
             Fault::WithdrawCanaries => return self.withdraw_canaries().await,
-            Fault::Restart { down } => ("SIGTERM", self.restart(node, down).await?),
+            Fault::Restart { down } => ("SIGTERM", self.restart(node, down, "restart").await?),
+            Fault::Upgrade => ("SIGTERM, then the newer release", self.switch(node, true).await?),
+            Fault::RollBack => ("SIGTERM, then the older release", self.switch(node, false).await?),
             Fault::Join => {
                 let (node, took) = self.join(None).await?;
                 return Ok(format!("n{node}  joins within {took:.0?}"));

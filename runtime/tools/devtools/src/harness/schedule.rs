@@ -27,6 +27,10 @@ const DATABASE_FAULT_MAX: Duration = Duration::from_secs(5);
 pub const BROKEN_PROCESS: &str = "broken process";
 /// The name of [`Fault::Outage`] in a history.
 pub const OUTAGE: &str = "outage of the database";
+/// The name of [`Fault::Upgrade`] in a history.
+pub const UPGRADE: &str = "upgrade";
+/// The name of [`Fault::RollBack`] in a history.
+pub const ROLLBACK: &str = "rollback";
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +63,10 @@ pub enum Fault {
     Scale { choice: u64 },
     /// The next instance gets the new version of its program.
     Deploy,
+    /// SIGTERM, and a start of the newer release.
+    Upgrade,
+    /// SIGTERM, and a start of the release with which the run has begun.
+    RollBack,
     /// The canaries start beside the instances of their services.
     StartCanaries,
     /// The canaries stop for good.
@@ -209,6 +217,22 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
     planned
 }
 
+/// An upgrade that is rolled back before its last node, and then a whole upgrade. So a newer instance meets older
+/// nodes, and older instances meet the upgraded cluster. It ends after three quarters of the load.
+pub fn upgrade(wall: Duration, n_nodes: u16, n_instances: u16) -> Vec<ScheduledFault> {
+    let nodes = |n: u16| (0..n.into()).map(Victim::Node);
+    let instances = |n: u16| (0..n.into()).map(Victim::Instance);
+    let tried = instances(n_instances.min(1)).chain(nodes(n_nodes - 1));
+    let mut steps: Vec<_> = tried.clone().map(|it| (Fault::Upgrade, it)).collect();
+    steps.extend(tried.rev().map(|it| (Fault::RollBack, it)));
+    steps.extend(nodes(n_nodes).chain(instances(n_instances)).map(|it| (Fault::Upgrade, it)));
+    let interval = wall * 3 / 4 / steps.len() as u32;
+    let numbered = steps.into_iter().zip(1..);
+    numbered
+        .map(|((fault, victim), step)| ScheduledFault { at: interval * step, fault, victim })
+        .collect()
+}
+
 /// The flags whose faults are not in a schedule, because the load is too short for their interval.
 pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<String> {
     let flag = |fault| match fault {
@@ -225,6 +249,7 @@ pub fn flags_without_effect(faults: Faults, planned: &[ScheduledFault]) -> Vec<S
         Fault::Partition { .. } => "--partition-every",
         Fault::Scale { .. } => "--scale-every",
         Fault::Deploy => "--deploy",
+        Fault::Upgrade | Fault::RollBack => "--upgrade-to",
         Fault::StartCanaries | Fault::WithdrawCanaries => "--canary",
         Fault::Break { .. } => "--break-every",
         Fault::Outage { .. } => "--outage-every",

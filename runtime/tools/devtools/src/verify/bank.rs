@@ -12,6 +12,7 @@ use tidings_command::output::{count, count_noun};
 
 use crate::harness::bank::audit::{Audit, audit, audit_cells};
 use crate::harness::bank::books::Books;
+use crate::verify::outages::Outages;
 use crate::verify::report::{VerifyResult, faults, last_lines, left_out, passed_check};
 use crate::verify::setup::file_failed;
 
@@ -24,6 +25,7 @@ pub(super) struct BankReport {
     unknown: u64,
     /// Number of faults by kind: kills, pauses and so on.
     faults: BTreeMap<String, u64>,
+    outages: Option<Outages>,
     /// The cluster under test, and then the restored cluster. All cells have one audit.
     audits: Vec<Audit>,
     /// Events that a deployed version or a canary has handled.
@@ -96,6 +98,7 @@ impl BankReport {
             seed: run.seed,
             unknown,
             faults: faults(lines),
+            outages: Outages::of(lines),
             audits,
             handled_by_new_version: new_versions.map(|it| it.n_succeeded).sum(),
             final_check: program.check.clone(),
@@ -116,6 +119,7 @@ impl BankReport {
     pub(super) fn text(&self) -> String {
         let kinds: Vec<_> = self.faults.iter().map(|(what, n)| format!("{what} {n}")).collect();
         let mut text = row("faults", self.faults.values().sum(), &kinds.join(", "));
+        text.extend(self.outages.map(|outages| format!("{:30}{}\n", "", outages.text())));
         text += &row("unknown", self.unknown, "no definite response; repeated with the same id");
         if 0 < self.handled_by_new_version {
             text += &row("new version", self.handled_by_new_version, "events handled");

@@ -1,10 +1,11 @@
-//! How long publishing and delivery stood still after each kill.
+//! How long publishing and delivery stood still after each kill. Each step of an upgrade counts like a kill.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use tidings_checker::history::{HistoryEvent, Installed, Line};
 
+use crate::harness::schedule::{ROLLBACK, UPGRADE};
 use crate::verify::good_events::is_database_fault;
 
 /// A pause that begins later than this after a kill has another cause.
@@ -35,7 +36,7 @@ impl Outages {
             match &line.seen {
                 HistoryEvent::Run(run) if has_database_faults => left_out = run.dependent_group,
                 HistoryEvent::Fault { what, installed: Installed::Yes, .. }
-                    if what.starts_with("kill") =>
+                    if what.starts_with("kill") || what == UPGRADE || what == ROLLBACK =>
                 {
                     kills.push(line.at_us);
                 }
@@ -67,7 +68,7 @@ impl Outages {
     pub(super) fn text(&self) -> String {
         let Self { publish_p50_ms, publish_max_ms, delivery_p50_ms, delivery_max_ms, .. } = self;
         format!(
-            "after {} kills: publishing interrupted for {publish_p50_ms:.0} ms (median), \
+            "after {} stops: publishing interrupted for {publish_p50_ms:.0} ms (median), \
              {publish_max_ms:.0} ms (max); delivery for {delivery_p50_ms:.0} ms, \
              {delivery_max_ms:.0} ms",
             self.kills

@@ -1,15 +1,24 @@
-//! Changes that an operator makes while the cluster works: restarts, new nodes and replacements.
+//! Changes that an operator makes while the cluster works: restarts, upgrades, new nodes and replacements.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tidings::api::NodeRemoval;
-use tidings::api::routes::RemoveNodes;
+use tidings::api::routes::{RemoveNodes, ShowStatus};
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
 use tokio::time::{Instant, sleep};
 
 use super::{Nemesis, NodeFailure, POLL_INTERVAL, READY_TIMEOUT};
+use crate::harness::schedule::{ROLLBACK, UPGRADE};
+
+/// The programs before and after an upgrade. They are empty if the run has none.
+#[derive(Clone, Debug, Default)]
+pub struct Releases {
+    pub older: PathBuf,
+    pub newer: PathBuf,
+}
 
 impl Nemesis {
     /// Stops a process as for an update, and starts it again. Reports how long that took.
@@ -17,14 +26,32 @@ impl Nemesis {
         &mut self,
         node: u32,
         down: Duration,
+        what: &str,
     ) -> Result<String, NodeFailure> {
         let began = Instant::now();
-        self.fault(node, "restart");
+        self.fault(node, what);
         self.stop(node).await?;
         let stopped = began.elapsed();
         self.idle_until(Instant::now() + down).await?;
         self.start_all().await?;
         Ok(format!("stopped after {stopped:.0?}, ready again after {:.0?}", began.elapsed()))
+    }
+
+    /// Restarts a process with the other release. Reports how long that took, and the cluster version afterwards.
+    pub(super) async fn switch(
+        &mut self,
+        node: u32,
+        is_upgrade: bool,
+    ) -> Result<String, NodeFailure> {
+        let Releases { older, newer } = self.releases.clone();
+        let (from, to, what) =
+            if is_upgrade { (older, newer, UPGRADE) } else { (newer, older, ROLLBACK) };
+        self.node(node).setup.command.replace_program(&from, &to);
+        let returned = self.restart(node, Duration::ZERO, what).await?;
+        let status = self.client().call(ShowStatus::request()).await;
+        let version =
+            status.map_or_else(|_| "unknown".to_owned(), |it| it.cluster_version.to_string());
+        Ok(format!("{returned}, cluster version {version}"))
     }
 
     /// Stops a process gracefully, if it runs.
