@@ -50,7 +50,7 @@ loom() {
 lint_python() (
     cd runtime/sdk/python || return
     programs=(../../../{services/welcome-python,services/shop,tests/accept/languages,tests/accept/verify/bank})
-    programs+=(../../tools/cli/templates/python ../../../packaging)
+    programs+=(../../tools/cli/templates/python ../../../packaging ../../../tests/fixtures)
     ruff check --quiet && ruff format --check --config pyproject.toml . "${programs[@]}" &&
         mypy --strict src tests "${programs[@]}"
 )
@@ -94,7 +94,7 @@ semver() {
     [ -n "$baseline" ] || baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) ||
         # In a shallow clone, the oldest commit seems to add every file.
         [ "$(git rev-parse --is-shallow-repository)" = true ] ||
-        baseline=$(git log --diff-filter=A --format=%H -- tests/fixtures/14 | tail -1)
+        baseline=$(git log --diff-filter=A --format=%H -- tests/fixtures/15 | tail -1)
     [ -n "$baseline" ] || { echo "there is no baseline; fetch the whole history, or name a revision" >&2 && return 1; }
     options=(--baseline-rev "$baseline")
     # Only a new version number may allow a breaking change. For a pre-release the tool would skip all its checks.

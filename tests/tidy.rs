@@ -504,21 +504,25 @@ fn actor_files_hold_one_actor() {
     tell(&format!("actors: {n_files} files, one each"), &wrong);
 }
 
-/// The planted bugs must not rot: the lines that each hunk replaces stand exactly once in its file.
+/// The planted bugs and the trial release must not rot: the lines that each hunk replaces stand exactly once in its file.
 #[test]
 fn planted_bugs_still_apply() {
     let patches = checked_files(&root(), "patch");
     let mut wrong = Vec::new();
     for name in patches.iter().map(|path| from_root(path)) {
         let patch = read(&name);
-        let (_, diff) = patch.split_once("\n+++ b/").expect("a patch changes one file");
-        let (file, _) = diff.split_once('\n').expect("hunks follow the name of the file");
-        let text = fs::read_to_string(root().join(file)).unwrap_or_default();
-        for hunk in diff.split("\n@@").skip(1) {
-            let old_lines = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-']));
-            let old = format!("\n{}\n", old_lines.collect::<Vec<_>>().join("\n"));
-            if text.matches(&old).count() != 1 {
-                wrong.push(format!("{name} no longer applies to {file}; make its change again"));
+        for part in patch.split("\n--- a/").skip(1) {
+            let (_, diff) = part.split_once("\n+++ b/").expect("a diff names its file twice");
+            let (file, _) = diff.split_once('\n').expect("hunks follow the name of the file");
+            let text = fs::read_to_string(root().join(file)).unwrap_or_default();
+            for hunk in diff.split("\n@@").skip(1) {
+                let old_lines =
+                    hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-']));
+                let old = format!("\n{}\n", old_lines.collect::<Vec<_>>().join("\n"));
+                if text.matches(&old).count() != 1 {
+                    wrong
+                        .push(format!("{name} no longer applies to {file}; make its change again"));
+                }
             }
         }
     }

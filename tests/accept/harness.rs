@@ -27,7 +27,8 @@ pub(crate) use node::{Node, RUNTIME, post_events};
 pub(crate) use ports::free_port;
 pub(crate) use process::{Folder, Process, signal};
 pub(crate) use programs::{
-    RELAXED, binary, demo, example, python, relaxed, script, test_node, through, tidings, tool,
+    RELAXED, binary, demo, example, isolated, python, relaxed, script, test_node, through, tidings,
+    tool,
 };
 pub(crate) use sign_ups::{Outcome, Request, SignUps};
 pub(crate) use tidings_types::seam::noise;

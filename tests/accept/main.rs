@@ -66,6 +66,7 @@ mod startup;
 mod state;
 mod test_mode;
 mod traces;
+mod upgrade;
 mod verify;
 mod waiting;
 mod webhooks;

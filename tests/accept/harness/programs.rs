@@ -102,7 +102,7 @@ pub(crate) fn script(path: &str) -> Command {
 }
 
 /// Neither the variables of the machine nor the files of a demo in the checkout may influence a test.
-fn isolated(program: impl AsRef<OsStr>) -> Command {
+pub(crate) fn isolated(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in vars_os() {
         if ["TIDINGS_", "OTEL_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {

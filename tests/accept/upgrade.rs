@@ -1,0 +1,39 @@
+//! The promises of `docs/operations/upgrade.md`: with the data of earlier releases, and with a trial of the next release.
+
+mod fixtures;
+mod slow;
+
+use std::path::PathBuf;
+
+use crate::harness::*;
+
+/// The binary with `tests/upgrade/next.patch`.
+fn next_binary() -> PathBuf {
+    let binary = in_repository("target/next/tidings");
+    assert!(binary.is_file(), "this test needs the trial release; run tests/upgrade/build-next.sh");
+    binary
+}
+
+mod release {
+    use tidings_types::version::ClusterVersion;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "acceptance"]
+    fn an_upgrade_with_a_rollback_loses_nothing_and_never_pauses_for_two_seconds() {
+        let mut verify = tidings(
+            "verify -o json --workload bank --nodes 3 --instances 2 --rate 200 --upgrade-to",
+        );
+        let ended = verify.arg(next_binary()).exits_with(0);
+        println!("{}{}", ended.stderr, ended.stdout);
+        for pause in ["publish_max_ms", "delivery_max_ms"] {
+            assert!(ended.json()["outages"][pause].as_f64().unwrap() <= 2_000.0, "{pause}");
+        }
+        let steps = ended.stderr.lines().filter_map(|line| line.split_once("cluster version "));
+        let versions: Vec<u16> = steps.map(|(_, number)| number.parse().unwrap()).collect();
+        let own = ClusterVersion::NEWEST.get();
+        // The ninth step upgrades the last node, and the version rises soon after it.
+        assert_eq!((&versions[..8], &versions[9..]), (&[own; 8][..], &[own + 1; 2][..]));
+    }
+}

@@ -1,0 +1,72 @@
+//! The data directories and backups that earlier releases have written with `tests/fixtures/make.py`.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use tidings_types::version::ClusterVersion;
+
+use crate::harness::*;
+
+#[test]
+#[ignore = "acceptance"]
+fn the_data_and_the_backups_of_all_versions_are_read() {
+    check_all(tidings);
+}
+
+/// `program` makes the command of a release from its arguments.
+pub(super) fn check_all(program: impl Fn(&str) -> Command) {
+    for version in ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get() {
+        let (fixture, folder) =
+            (in_repository(&format!("tests/fixtures/{version}")), Folder::new());
+        Command::new("tar")
+            .arg("-xzf")
+            .arg(fixture.join("files.tar.gz"))
+            .current_dir(folder.path())
+            .text();
+        let answers = serde_json::from_str(&text_of(fixture.join("answers.json"))).unwrap();
+        // A cell starts only with its broker. A recovery reads its checkpoint, its log and its events all the same.
+        for words in ["restore backups --data restored", "node recover cell --data recovered"] {
+            program(words).current_dir(folder.path()).text();
+        }
+        for data in ["data", "restored"] {
+            let mut node = Node::new();
+            node.data = folder.join(data);
+            node.start(program("serve"));
+            check(&node, &answers, &text_of(folder.join("secret")));
+        }
+    }
+}
+
+/// The node gives the answers of the release that has written its data, and continues the work of that release.
+fn check(node: &Node, answers: &BTreeMap<String, Value>, secret: &str) {
+    for (path, answer) in answers {
+        assert_includes(&node.json(path), answer, path);
+    }
+    let mut whoami = node.command("-o json credential whoami --token-file");
+    assert_eq!(whoami.arg(node.folder.write("secret", secret)).json()["name"], "logged");
+    for prefix in ["archived", "logged"] {
+        // The scheduled event and the timer were pending, and have long been due.
+        becomes(secs(60), 1, || node.events(&format!("{prefix}.later")).len());
+        becomes(secs(60), json!(1), || {
+            node.run(&format!("group show {prefix}-reminders"))["lag"].clone()
+        });
+        node.run(&format!("dead redrive {prefix} --all"));
+        assert_eq!(node.run(&format!("group show {prefix}"))["redriven"], 2);
+    }
+}
+
+/// A newer release may answer with further fields.
+fn assert_includes(found: &Value, expected: &Value, place: &str) {
+    match (found, expected) {
+        (Value::Object(_), Value::Object(fields)) => {
+            for (name, value) in fields {
+                assert_includes(&found[name], value, &format!("{place} {name}"));
+            }
+        }
+        (Value::Array(found), Value::Array(items)) if found.len() == items.len() => {
+            found.iter().zip(items).for_each(|(found, item)| assert_includes(found, item, place));
+        }
+        _ => assert_eq!(found, expected, "{place}"),
+    }
+}
