@@ -138,3 +138,21 @@ fn certificates_are_renewed_and_get_a_new_authority() {
     // n2 would not accept another authority.
     certs(&folder, "dev").exits_with(2);
 }
+
+/// People usually add a token to a cluster that exists already, when the first colleague needs a role.
+#[test]
+fn token_of_a_later_start_is_kept() {
+    let cluster = Cluster::new(&[RELAXED]);
+    cluster.up("-n 1").text();
+    let protect =
+        || cluster.command("up").env("TIDINGS_HTTP__TOKEN", "0123456789abcdef").exits_with(0);
+    assert_contains(&protect().stderr, "do not use TIDINGS_HTTP__TOKEN yet");
+    cluster.run("down");
+    protect();
+    cluster.run("down");
+
+    let up = cluster.run("up");
+    let stranger = Servers(vec![up[0]["url"].as_str().unwrap().to_owned()]);
+    assert_contains(&stranger.command("topic ls").error(), "T0212");
+    cluster.run("topic ls");
+}

@@ -108,8 +108,8 @@ codes! {
     METHOD = "T0211" 405 Never "method not allowed"
         "use a method that the allow header lists";
     NO_TOKEN = "T0212" 401 Never "missing or invalid token"
-        "send `authorization: Bearer TOKEN` with the token that the node was started with, or with the \
-         secret of a credential";
+        "use the token of the nodes or the secret of a credential: with --token-file, in \
+         TIDINGS_CLIENT__TOKEN, or as the header `authorization: Bearer TOKEN`";
     FOREIGN_HOST = "T0213" 421 Never "host name not allowed"
         "use localhost or an IP address: without a token the node accepts no other name, so \
          that web pages cannot reach it";

@@ -6,7 +6,7 @@ use std::slice;
 use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::{Config, HTTP_PORT_DEFAULT};
+use tidings_config::config::{Config, HTTP_PORT_DEFAULT, Secret};
 use tidings_config::load::load;
 use tidings_launcher::cell::{CellFlags, cell_dir};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
@@ -27,6 +27,7 @@ const NODES_DEFAULT: u16 = 3;
 /// Distance between the first ports of two cells, which leaves room for nine nodes.
 const CELL_PORT_STEP: u16 = 100;
 const MIB: u64 = 1 << 20;
+const TOKEN_VARIABLE: &str = "TIDINGS_HTTP__TOKEN";
 
 const ABOUT: &str = "\
 Start a cluster on this machine, with the services of a project file
@@ -162,6 +163,14 @@ fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Config, 
     Ok(load(options)?.config)
 }
 
+/// The token that nodes inherit from this process, which may be empty. It overrides their files, so it must be
+/// stored there for the commands that ask them. `--token-file` does not count, because it may name a credential.
+fn inherited_token(context: &Context, cluster: &Cluster) -> Result<Secret, CliError> {
+    let Ok(inherited) = std::env::var(TOKEN_VARIABLE) else { return Ok(Secret::default()) };
+    let checked = load_settings(context, cluster.cell())?.http.token;
+    Ok(if checked.expose() == inherited { checked } else { Secret::default() })
+}
+
 async fn start(
     context: &Context,
     args: Args,
@@ -220,16 +229,26 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
             output.hint(&format!("{names} still run the old program: `{down}`, then `{up}`"));
         }
     }
+    let token = inherited_token(context, cluster)?;
+    let mut tokens = running.iter().filter_map(|node| Some(node.config().ok()?.http.token));
+    if !token.is_empty() && tokens.any(|old| old != token) {
+        let [down, up] = ["tidings down", "tidings up"].map(|it| cluster.command(it));
+        output
+            .hint(&format!("running nodes do not use {TOKEN_VARIABLE} yet: `{down}`, then `{up}`"));
+    }
     check_disk_space(context, &args.cluster, &stopped)?;
     let has_others = cluster.nodes().iter().any(|node| node.settings_file().exists());
     let mut started = Vec::new();
     for node in stopped {
         let is_new = !node.settings_file().exists();
-        let settings = match (context.has_config_file, is_new) {
+        let mut settings = match (context.has_config_file, is_new) {
             (false, true) if has_others => cluster.settings_for_new_node()?,
             (false, false) => node.config()?,
             _ => load_settings(context, cluster.cell())?,
         };
+        if !token.is_empty() {
+            settings.http.token = token.clone();
+        }
         started.push(cluster.start(node, &settings)?);
     }
     let duration = wait_until_ready(cluster, &mut started).await?;
