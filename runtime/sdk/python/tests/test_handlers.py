@@ -12,6 +12,7 @@ from support import ONCE, Add, Done, Job, operate
 
 import tidings
 from tidings import AnyEvent, Batch, Cx, RawEvent, Service
+from tidings.errors import UnreadableState
 from tidings.testing import StartNode
 
 
@@ -76,6 +77,17 @@ async def test_a_key_sees_only_the_state_of_earlier_acks(tidings_node: StartNode
     assert await node.state(service, "c") is None
     with pytest.raises(tidings.Refused, match="misspelled"):
         await node.state("misspelled", "a")
+
+
+def test_a_new_version_without_upgrade_adds_fields_and_loses_none() -> None:
+    class Line(BaseModel):
+        cents: int = 0
+
+    lines = Service("lines", state=list[Line], version=2).state_type
+    assert lines
+    assert lines.decode(1, b"[{}]") == [Line()]
+    with pytest.raises(UnreadableState, match=r"state\.0\.euros would be lost"):
+        lines.decode(1, b'[{"euros":2}]')
 
 
 async def test_a_new_version_upgrades_state_and_keeps_timers(tidings_node: StartNode) -> None:

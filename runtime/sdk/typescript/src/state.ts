@@ -25,7 +25,8 @@ export interface StateOptions<S extends Schema = Schema> {
   version?: number;
   /**
    * Converts the JSON of an older version. Default: it is decoded with the current schema, which is enough
-   * for new fields with defaults. If this throws, the state stays as it is, and the events of its key wait.
+   * for new fields with defaults. If this throws, or the default would lose a field, the state stays as it is,
+   * and the events of its key wait.
    */
   upgrade?: (version: number, json: unknown) => NoInfer<Output<S>>;
 }
@@ -53,7 +54,10 @@ export class StateCodec<State = unknown> {
     }
     if (version < this.version && upgrade)
       value = encodeOutput(state, upgrade(version, copy(value)), "state");
-    return decode(state, value, "state") as State;
+    const decoded = decode(state, value, "state") as State;
+    if (version < this.version && !upgrade)
+      checkFieldsKept(value, encodeOutput(state, decoded, "state"), "state");
+    return decoded;
   }
 
   /** The JSON to store, or `undefined` if nothing has changed. */
@@ -65,5 +69,15 @@ export class StateCodec<State = unknown> {
       throw new DataError(`the new state has ${nBytes} bytes; the limit is ${STATE_BYTES_MAX}`);
     }
     return json;
+  }
+}
+
+/** Schemas drop unknown fields, so a renamed field would silently get its default. */
+function checkFieldsKept(old: unknown, next: unknown, path: string): void {
+  if (!old || !next || typeof old !== "object" || typeof next !== "object") return;
+  for (const [name, before] of Object.entries(old)) {
+    if (!Object.hasOwn(next, name))
+      throw new DataError(`${path}.${name} would be lost, so the service needs \`upgrade\``);
+    checkFieldsKept(before, Reflect.get(next, name), `${path}.${name}`);
   }
 }

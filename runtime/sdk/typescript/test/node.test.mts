@@ -111,6 +111,21 @@ test("a new version upgrades the state, to a date and a large integer", async ()
   assert.deepEqual(await node.state(next, "a"), { sum: 2n ** 61n + 5n, at: new Date(1) });
 });
 
+test("a new version without upgrade adds fields and loses none", async () => {
+  const Own = Add.in("renames");
+  const zero = z.int().default(0);
+  const lines = (version: number, line: z.ZodType) =>
+    service("renames", { state: z.array(line), initial: () => [], version });
+  await node.start(
+    lines(1, z.object({ euros: zero })).on(Own, ({ by }, cx) => cx.state.push({ euros: by })),
+  );
+  await node.ask("renames", Own, { key: "a", by: 2 });
+  const extended = lines(2, z.object({ euros: zero, cents: zero }));
+  assert.deepEqual(await node.state(extended, "a"), [{ euros: 2, cents: 0 }]);
+  const renamed = lines(2, z.object({ cents: zero }));
+  await assert.rejects(node.state(renamed, "a"), /state\.0\.euros would be lost/);
+});
+
 test("a wrong field is refused by a registered schema, or else named in a dead letter", async () => {
   const Ark = event({
     topic: "ark",

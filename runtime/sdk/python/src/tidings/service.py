@@ -47,7 +47,7 @@ class Service(Generic[State]):
         version: Raise it whenever the type of the state changes. An older process never gets
             a newer state.
         upgrade: Makes a state from an older version and its decoded JSON. By default that JSON
-            is validated as the current type.
+            is validated as the current type, and its key waits if a field would be lost.
         start: Where a new group starts to read.
         timeout: The default timeout of the handlers.
         retry: The default retries of the handlers.

@@ -33,7 +33,10 @@ class StateType(Generic[State]):
         try:
             if version < self.version and self.upgrade:
                 return self.adapter.validate_python(self.upgrade(version, json.loads(stored)))
-            return self.adapter.validate_json(stored)
+            state = self.adapter.validate_json(stored)
+            if version < self.version:
+                _check_fields_kept(json.loads(stored), json.loads(self.encode(state)), "state")
+            return state
         except Exception as error:
             raise UnreadableState(
                 f"the state has version {version} and cannot be decoded: {describe(error)}"
@@ -48,3 +51,15 @@ class StateType(Generic[State]):
         except ValueError as error:
             raise Fatal("the new state cannot be encoded") from error
         return encoded
+
+
+def _check_fields_kept(old: object, new: object, path: str) -> None:
+    """Pydantic ignores unknown fields, so a renamed field would silently get its default."""
+    if isinstance(old, list) and isinstance(new, list):
+        for index, (before, after) in enumerate(zip(old, new, strict=False)):
+            _check_fields_kept(before, after, f"{path}.{index}")
+    elif isinstance(old, dict) and isinstance(new, dict):
+        for name, before in old.items():
+            if name not in new:
+                raise ValueError(f"{path}.{name} would be lost, so the service needs `upgrade`")
+            _check_fields_kept(before, new[name], f"{path}.{name}")
