@@ -21,7 +21,8 @@ class Total(BaseModel):
     cents: int = 0
 
 
-totals = tidings.Service("my-service", state=Total)
+# Raise the version with each change of Total, and convert older states with `upgrade`.
+totals = tidings.Service("my-service", state=Total, version=1)
 
 
 @totals.on
