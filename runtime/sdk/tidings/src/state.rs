@@ -123,7 +123,8 @@ pub trait Stateful: Sized + Send + 'static {
         let known = Self::VERSION;
         Json::decode(json).map_err(|DecodeError { reason }| {
             Failure::retryable(format!(
-                "{reason}; implement `Stateful::upgrade` from version {version} to {known}"
+                "{reason}; give each new field `#[serde(default)]`, or convert a changed field in \
+                 `Stateful::upgrade` from version {version} to {known}"
             ))
         })
     }

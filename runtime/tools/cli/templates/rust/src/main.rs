@@ -17,7 +17,7 @@ struct TotalChanged {
     cents: u64,
 }
 
-/// The state of one customer.
+/// The state of one customer. A new field needs `#[serde(default)]`, because stored states lack it.
 #[derive(Default, Serialize, Deserialize)]
 struct Total {
     cents: u64,
@@ -35,6 +35,8 @@ impl Service for Totals {
 
 impl Stateful for Totals {
     type State = Total;
+    /// Raise this with every change of `Total`.
+    const VERSION: u32 = 1;
 }
 
 impl Totals {
