@@ -90,8 +90,8 @@ pub trait Stateful: Sized + Send + 'static {
     const VERSION: u32 = 1;
 
     /// Decodes the JSON of a state that has an older `version`. By default it is decoded as the current type,
-    /// which is enough for new fields with `#[serde(default)]`. The state is stored with the new version after
-    /// the next success of its key.
+    /// which is enough for new fields with `#[serde(default)]`, and fails if a field would be lost. The state is
+    /// stored with the new version after the next success of its key.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -121,12 +121,22 @@ pub trait Stateful: Sized + Send + 'static {
     /// using an attempt, until a deploy or `tidings state set` has repaired it.
     fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, Failure> {
         let known = Self::VERSION;
-        Json::decode(json).map_err(|DecodeError { reason }| {
+        decode_all_fields(json).map_err(|DecodeError { reason }| {
             Failure::retryable(format!(
                 "{reason}; give each new field `#[serde(default)]`, or convert a changed field in \
                  `Stateful::upgrade` from version {version} to {known}"
             ))
         })
+    }
+}
+
+/// Serde ignores unknown fields, so a renamed field would silently get its default.
+fn decode_all_fields<T: DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {
+    let (mut input, mut lost) = (serde_json::Deserializer::from_slice(json), None);
+    let decoded = serde_ignored::deserialize(&mut input, |field| lost = Some(field.to_string()));
+    match lost {
+        Some(field) => Err(DecodeError::new(format_args!("the field {field} would be lost"))),
+        None => decoded.map_err(DecodeError::new),
     }
 }
 

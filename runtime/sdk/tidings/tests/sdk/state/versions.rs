@@ -147,3 +147,30 @@ async fn a_state_that_its_writer_cannot_read_is_not_stored() {
     assert!(node.dead_letters().await[0].message.starts_with("the new state cannot be encoded"));
     assert_eq!(node.state::<Carts>("ann").await, empty);
 }
+
+#[test]
+fn default_upgrade_adds_fields_and_loses_none() {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Renamed {
+        cents: u64,
+        n_orders: u64,
+    }
+
+    impl Service for Renamed {
+        const GROUP: &'static str = "renamed";
+
+        fn plan(plan: Plan<Self>) -> Plan<Self> {
+            plan
+        }
+    }
+
+    impl Stateful for Renamed {
+        type State = Self;
+        const VERSION: u32 = 2;
+    }
+
+    assert_eq!(Renamed::upgrade(1, br#"{"cents":7}"#).unwrap().cents, 7);
+    let error = Renamed::upgrade(1, br#"{"total":7}"#).unwrap_err().to_string();
+    assert!(error.contains("the field total would be lost"), "{error}");
+}
