@@ -134,7 +134,6 @@ impl SettingValue for IpAddr {
     }
 }
 
-/// An empty text means no address.
 impl SettingValue for Option<ClusterVersion> {
     fn parse(text: &str) -> Result<Self, String> {
         let first = ClusterVersion::FIRST;
@@ -150,6 +149,7 @@ impl SettingValue for Option<ClusterVersion> {
     }
 }
 
+/// An empty text means no address.
 impl SettingValue for Option<SocketAddr> {
     fn parse(text: &str) -> Result<Self, String> {
         let wrong = |_| format!("{text:?} is not an IP address with a port, such as 0.0.0.0:8080");

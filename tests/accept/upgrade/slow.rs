@@ -65,6 +65,13 @@ impl Mixed {
         self.restart(node, of_next(&self.cluster.serve(node)));
     }
 
+    /// Upgrades a node, but holds it at the version of this release.
+    fn hold(&mut self, node: &str) {
+        let mut held = of_next(&self.cluster.serve(node));
+        held.env("TIDINGS_CLUSTER__VERSION_MAX", OWN.to_string());
+        self.restart(node, held);
+    }
+
     #[track_caller]
     fn wait_for_version(&self, version: u16) {
         for node in NODES {
@@ -89,9 +96,7 @@ fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
     mixed.kill("n3");
     assert_unfinished();
 
-    let mut held = of_next(&mixed.cluster.serve("n3"));
-    held.env("TIDINGS_CLUSTER__VERSION_MAX", OWN.to_string());
-    mixed.restart("n3", held);
+    mixed.hold("n3");
     assert_unfinished();
     // A wipe makes the newer nodes write checkpoints and archive files, which the older release must read.
     n1.run("topic create erased");
@@ -123,12 +128,18 @@ fn after_the_last_node_the_older_release_refuses_data_and_backups_unchanged_and_
         assert_contains(&mixed.cluster.command(words).error(), &refusal);
     }
     assert_eq!(checksums(&mixed.cluster.folder.join("backups")), backups);
+    assert_contains(&mixed.cluster.command("backup ls backups").error(), "keep that backup");
+    of_next(&mixed.cluster.command("restore backups --data newer")).text();
+    let restored = checksums(&mixed.cluster.folder.join("newer"));
+    assert_contains(&mixed.cluster.command("serve --port 0 --data newer").error(), &refusal);
+    assert_eq!(checksums(&mixed.cluster.folder.join("newer")), restored);
 
     mixed.kill("n3");
     let data = checksums(&mixed.cluster.file("n3", "data"));
     assert_contains(&mixed.cluster.serve("n3").exits_with(78).stderr, &refusal);
     assert_eq!(checksums(&mixed.cluster.file("n3", "data")), data);
-    mixed.upgrade("n3");
+    // A hold that comes too late has no effect, so the status below does not name n3.
+    mixed.hold("n3");
 
     let new = mixed.cluster.add_node();
     mixed.spawn(&new, mixed.cluster.serve(&new));

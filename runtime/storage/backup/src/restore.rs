@@ -46,6 +46,7 @@ impl NewNode {
             disk,
             options,
             Identity { cluster, node, incarnation: Incarnation::default() },
+            state.version(),
         )?;
         let (store, mut n_done) = (Store::open(restore.reader())?, 0);
         for batch in rows {

@@ -418,6 +418,9 @@ impl Log {
     /// Records the cluster version, so that older programs refuse the directory. `None` if it has not risen.
     pub fn raise_version(&mut self, version: ClusterVersion) -> Option<WriteJob> {
         (self.version < version).then(|| {
+            tracing::info!(
+                "the data now has cluster version {version}, which older releases refuse"
+            );
             self.version = version;
             self.next_job()
         })

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use tidings_types::version::ClusterVersion;
 
 use crate::archive_file::ArchiveFile;
 use crate::checkpoint::{self, Checkpoint};
@@ -25,7 +26,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Creates the log of a lone node.
+    /// Creates the log of a lone node, for a state with this version.
     ///
     /// # Errors
     /// If the directory has a log, has less free space than the options ask for, or cannot be written.
@@ -33,13 +34,17 @@ impl Restore {
         disk: Arc<dyn Disk>,
         options: LogOptions,
         identity: Identity,
+        version: ClusterVersion,
     ) -> Result<Self, OpenError> {
         if Identity::read(&*disk)?.is_some() {
             return Err(failed("creating a log")(io::ErrorKind::AlreadyExists));
         }
         small_file::replace(&*disk, "", RESTORING, &[]).map_err(failed("marking the directory"))?;
         let options = LogOptions { first_voters: vec![identity.node], ..options };
-        let opened = open_unmarked(disk.clone(), options, identity)?;
+        let mut opened = open_unmarked(disk.clone(), options, identity)?;
+        if let Some(job) = opened.log.raise_version(version) {
+            opened.writer.write(vec![job]).map_err(failed("recording the version"))?;
+        }
         Ok(Self { disk, opened })
     }
 

@@ -119,7 +119,7 @@ impl Replica {
             consensus: Consensus::new(&options, storage, store),
             clock: ClusterClock::new(applier.state().ts_ms(), now),
             retention: options.retention,
-            version_max: options.version_max,
+            version_max: options.version_max.max(applier.state().version()),
             forgotten_at_start: applier.state().last_forgotten_erasure(),
             applier,
             proposals: ProposalQueue::new(options.uncommitted_bytes_max),
@@ -675,7 +675,7 @@ impl Replica {
         self.consensus.nodes().removal(nodes, successor)
     }
 
-    /// See [`ReplicaOptions::version_max`].
+    /// [`ReplicaOptions::version_max`], or the higher version that this replica has started with.
     pub const fn version_max(&self) -> ClusterVersion {
         self.version_max
     }

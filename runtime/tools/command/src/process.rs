@@ -90,6 +90,11 @@ pub fn not_started(error: Error) -> CliError {
             "T0108",
             "`tidings node add`, start the new node, then `tidings node replace NODE --with NEW`",
         ),
+        Error::Start(error) if error.is_of_other_version() => (
+            ConfigError::EXIT,
+            "T0108",
+            "keep the directory, and start the release that has written it",
+        ),
         Error::Start(StartError::Open(_) | StartError::Replica(_)) => (
             ConfigError::EXIT,
             "T0108",

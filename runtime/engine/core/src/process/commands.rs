@@ -66,7 +66,16 @@ impl<R> Process<R> {
         (token, command): (Token, Command),
         out: &mut Vec<Output<R>>,
     ) {
+        let needed = command.since();
         match command {
+            _ if self.replica().is_some_and(|replica| replica.state().version() < needed) => {
+                self.reply(
+                    now,
+                    token,
+                    Err(CommandFailure::Refused(Refused::NeedsUpgrade { needed })),
+                    out,
+                );
+            }
             Command::CancelScheduled { topic, id, key } => {
                 self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
             }

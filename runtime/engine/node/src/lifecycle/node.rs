@@ -284,7 +284,7 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     let OpenedNode { identity, disk, replica, outputs, writer, seed, running, poison_events } =
         opened;
     check_topic_store(&options, replica.state())?;
-    let links = match link_options(&options, identity) {
+    let links = match link_options(&options, identity, replica.version_max()) {
         Some(options) => Some(on_links(&threads, Links::bind(options)).await??),
         None => None,
     };
@@ -400,7 +400,11 @@ async fn on_links<T: Send + 'static>(
     threads.links().spawn(future).await.map_err(|error| system("connecting", &error))
 }
 
-fn link_options(options: &NodeOptions, identity: Identity) -> Option<LinkOptions> {
+fn link_options(
+    options: &NodeOptions,
+    identity: Identity,
+    version_max: ClusterVersion,
+) -> Option<LinkOptions> {
     let ClusterOptions { nodes: peers, address, proxies, certs } = options.cluster.clone()?;
     let Identity { cluster, node, incarnation } = identity;
     Some(LinkOptions {
@@ -408,7 +412,7 @@ fn link_options(options: &NodeOptions, identity: Identity) -> Option<LinkOptions
         incarnation,
         cluster,
         is_relaxed: options.relaxed,
-        version_max: options.version_max,
+        version_max,
         address,
         peers,
         proxies,
@@ -433,6 +437,15 @@ const fn timeouts(is_relaxed: bool) -> TimeoutProfile {
 }
 
 impl StartError {
+    /// Whether the data is intact, and only needs another release.
+    pub const fn is_of_other_version(&self) -> bool {
+        matches!(
+            self,
+            Self::Open(OpenError::Version(_))
+                | Self::Replica(tidings_replica::OpenError::Version(_))
+        )
+    }
+
     /// Whether the data directory shows that the node would contradict its cluster. Service managers
     /// must not start it again, so its process ends with exit code 78.
     pub const fn contradicts_cluster(&self) -> bool {

@@ -131,10 +131,10 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             }
         }
         Err(error) => {
-            let state = if matches!(error, BackupError::Interrupted { .. }) {
-                "interrupted"
-            } else {
-                "damaged"
+            let state = match error {
+                BackupError::Interrupted { .. } => "interrupted",
+                BackupError::Version { .. } => "other_version",
+                _ => "damaged",
             };
             Row { backup, state, time: None, content: None, error: Some(error.to_string()) }
         }
@@ -153,16 +153,22 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
         ]
     })?;
     backups.newest().map_err(|error| failure(dir, &error))?;
-    let damage: Vec<_> = rows
-        .iter()
-        .filter(|row| row.state == "damaged")
-        .filter_map(|row| row.error.clone())
-        .collect();
-    if !damage.is_empty() {
-        let help =
-            "copy the file back from another copy of the directory, or make a backup with --full"
-                .to_owned();
-        return Err(CliError::Node { exit: 1, code: "T0622", what: damage.join("\n"), help });
+    for (state, help) in [
+        (
+            "damaged",
+            "copy the file back from another copy of the directory, or make a backup with --full",
+        ),
+        ("other_version", "keep that backup; the release that has written it can read it"),
+    ] {
+        let errors: Vec<_> = rows
+            .iter()
+            .filter(|row| row.state == state)
+            .filter_map(|row| row.error.clone())
+            .collect();
+        if !errors.is_empty() {
+            let (what, help) = (errors.join("\n"), help.to_owned());
+            return Err(CliError::Node { exit: 1, code: "T0622", what, help });
+        }
     }
     output.next_here(&[&format!(
         "tidings restore {} --data NEW",
