@@ -6,8 +6,9 @@ use std::slice;
 use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
-use tidings_config::config::{Config, HTTP_PORT_DEFAULT, Secret};
-use tidings_config::load::load;
+use tidings_config::config::{HTTP_PORT_DEFAULT, Secret};
+use tidings_config::load::{Loaded, load};
+use tidings_config::origin::Origin;
 use tidings_launcher::cell::{CellFlags, cell_dir};
 use tidings_launcher::cluster::{Cluster, DEFAULT_DIR, command_for};
 use tidings_launcher::deployment::{Deployment, Step};
@@ -129,7 +130,7 @@ fn plan_cells(
         let topics = args.topics.clone().or_else(|| known?.topics.clone());
         let cell = CellFlags { number, n_cells, broker, topics };
         // Wrong settings must leave no cell behind, because it would fix the number of cells.
-        if known.is_none() && load_settings(context, Some(&cell))?.broker.url.is_empty() {
+        if known.is_none() && load_settings(context, Some(&cell))?.config.broker.url.is_empty() {
             let what = "cells need a broker".to_owned();
             return Err(CliError::Usage { what, help: "add --broker URL and --topics NAMES" });
         }
@@ -155,20 +156,21 @@ fn args_of_cell(args: &Args, number: u16, first: Option<&Cluster>) -> Result<Arg
 }
 
 /// The settings from --config, the variables and the flags of a cell.
-fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Config, CliError> {
+fn load_settings(context: &Context, cell: Option<&CellFlags>) -> Result<Loaded, CliError> {
     let mut options = context.node_options(&NodeFlags::default()).for_client();
     for (flag, key, value) in cell.into_iter().flat_map(CellFlags::settings) {
         options = options.flag(flag, key, value);
     }
-    Ok(load(options)?.config)
+    Ok(load(options)?)
 }
 
 /// The token that nodes inherit from this process, which may be empty. It overrides their files, so it must be
 /// stored there for the commands that ask them. `--token-file` does not count, because it may name a credential.
-fn inherited_token(context: &Context, cluster: &Cluster) -> Result<Secret, CliError> {
-    let Ok(inherited) = std::env::var(TOKEN_VARIABLE) else { return Ok(Secret::default()) };
-    let checked = load_settings(context, cluster.cell())?.http.token;
-    Ok(if checked.expose() == inherited { checked } else { Secret::default() })
+fn inherited_token(context: &Context, cluster: &Cluster) -> Secret {
+    // Existing nodes have their own files, so the settings of this process may be incomplete.
+    let loaded = load_settings(context, cluster.cell()).ok();
+    let inherited = loaded.filter(|it| matches!(it.origin("http.token"), Origin::Variable(_)));
+    inherited.map(|it| it.config.http.token).unwrap_or_default()
 }
 
 async fn start(
@@ -229,7 +231,7 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
             output.hint(&format!("{names} still run the old program: `{down}`, then `{up}`"));
         }
     }
-    let token = inherited_token(context, cluster)?;
+    let token = inherited_token(context, cluster);
     let mut tokens = running.iter().filter_map(|node| Some(node.config().ok()?.http.token));
     if !token.is_empty() && tokens.any(|old| old != token) {
         let [down, up] = ["tidings down", "tidings up"].map(|it| cluster.command(it));
@@ -244,7 +246,7 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
         let mut settings = match (context.has_config_file, is_new) {
             (false, true) if has_others => cluster.settings_for_new_node()?,
             (false, false) => node.config()?,
-            _ => load_settings(context, cluster.cell())?,
+            _ => load_settings(context, cluster.cell())?.config,
         };
         if !token.is_empty() {
             settings.http.token = token.clone();
