@@ -86,16 +86,13 @@ package() (
         "$rust/bin/cargo" package --locked --quiet --allow-dirty --target-dir "$target" "${packages[@]/#/--package=}"
 )
 
-# Compares the stable Rust API with a revision: the argument, or the last release, or else the commit that has added the
-# first fixtures. The tool does not follow re-exports, so it also reads tidings-config, and
+# Compares the stable Rust API with a revision: the argument, or the last release, or else the commit that has fixed the
+# API of 0.1. The tool does not follow re-exports, so it also reads tidings-config, and
 # runtime/sdk/tidings/tests/sdk/reexports.rs covers the other re-exported types.
 semver() {
     local baseline=${1:-} options status=0
     [ -n "$baseline" ] || baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) ||
-        # In a shallow clone, the oldest commit seems to add every file.
-        [ "$(git rev-parse --is-shallow-repository)" = true ] ||
-        baseline=$(git log --diff-filter=A --format=%H -- tests/fixtures/15 | tail -1)
-    [ -n "$baseline" ] || { echo "there is no baseline; fetch the whole history, or name a revision" >&2 && return 1; }
+        baseline=91bc5357a58e46d21c786f4d7585c7b35cec9a81
     options=(--baseline-rev "$baseline")
     # Only a new version number may allow a breaking change. For a pre-release the tool would skip all its checks.
     if [ "$(git show "$baseline:Cargo.toml" | grep '^version = ')" = "$(grep '^version = ' Cargo.toml)" ]; then
