@@ -22,13 +22,16 @@ mod release {
     #[test]
     #[ignore = "acceptance"]
     fn an_upgrade_with_a_rollback_loses_nothing_and_never_pauses_for_two_seconds() {
+        let folder = Folder::new();
         let mut verify = tidings(
-            "verify -o json --workload bank --nodes 3 --instances 2 --rate 200 --upgrade-to",
+            "verify --workload bank --seed 1 --nodes 3 --instances 2 --rate 200 --upgrade-to",
         );
-        let ended = verify.arg(next_binary()).exits_with(0);
+        let ended = verify.arg(next_binary()).current_dir(folder.path()).exits_with(0);
         println!("{}{}", ended.stderr, ended.stdout);
+        let mut check = tidings("verify -o json --workload bank --history .tidings/verify/1.jsonl");
+        let report = check.current_dir(folder.path()).json();
         for pause in ["publish_max_ms", "delivery_max_ms"] {
-            assert!(ended.json()["outages"][pause].as_f64().unwrap() <= 2_000.0, "{pause}");
+            assert!(report["outages"][pause].as_f64().unwrap() <= 2_000.0, "{report}");
         }
         let steps = ended.stderr.lines().filter_map(|line| line.split_once("cluster version "));
         let versions: Vec<u16> = steps.map(|(_, number)| number.parse().unwrap()).collect();

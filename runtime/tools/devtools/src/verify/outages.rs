@@ -36,7 +36,7 @@ impl Outages {
             match &line.seen {
                 HistoryEvent::Run(run) if has_database_faults => left_out = run.dependent_group,
                 HistoryEvent::Fault { what, installed: Installed::Yes, .. }
-                    if what.starts_with("kill") || what == UPGRADE || what == ROLLBACK =>
+                    if ["kill", UPGRADE, ROLLBACK].iter().any(|kind| what.starts_with(kind)) =>
                 {
                     kills.push(line.at_us);
                 }

@@ -17,7 +17,7 @@ use crate::harness::bank::books::wall_ms;
 use crate::harness::load::{Address, Load, LoadClient};
 use crate::harness::publish::Acks;
 use crate::harness::recorder::Recorder;
-use crate::harness::workload::Workload;
+use crate::harness::workload::{Workload, id_of};
 
 /// The longest hold. Each capture comes after half of it, so some captures race their timers.
 pub(super) const HOLD_MS_MAX: u64 = 2_000;
@@ -74,7 +74,7 @@ impl Transfers {
     async fn publish(self, cell: usize, mut client: LoadClient, acks: watch::Sender<Acks>) {
         while let Some(op) = client.next(1).await {
             let posting = self.posting(op);
-            let (id, key) = (format!("bank-{op}"), posting.account.to_string());
+            let (id, key) = (id_of(op), posting.account.to_string());
             let body = json!({ "id": id, "type": Posting::TYPE, "key": key, "data": posting });
             let (first, sent_us) = loop {
                 let sent_us = now_us();
