@@ -91,6 +91,8 @@ package() (
 # runtime/sdk/tidings/tests/sdk/reexports.rs covers the other re-exported types.
 semver() {
     local baseline=${1:-} options status=0
+    # The tool would build all dependencies again for each crate and each revision.
+    local -x CARGO_BUILD_BUILD_DIR=$TEST_TOOLS/semver
     [ -n "$baseline" ] || baseline=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null) ||
         baseline=91bc5357a58e46d21c786f4d7585c7b35cec9a81
     options=(--baseline-rev "$baseline")
