@@ -310,8 +310,11 @@ mod release {
             let events = cluster.at(&[node]).events("t").into_iter();
             events.map(|event| (event["offset"].clone(), event["id"].clone())).collect()
         };
-        let expected = retained("n1");
-        assert!(!expected.is_empty());
-        assert_eq!(retained(&new), expected);
+        // The last trim can come between two reads.
+        let n_retained = eventually(secs(120), || {
+            let (old, new) = (retained("n1"), retained(&new));
+            if old == new { Ok(new.len()) } else { Err((old.len(), new.len())) }
+        });
+        assert!(500 < n_retained, "{n_retained}");
     }
 }
