@@ -86,7 +86,7 @@ pub enum Input<R> {
     /// A link to another process is open. Any earlier link to the same node was closed first.
     LinkUp {
         peer: NodeId,
-        /// The highest cluster version to which it agrees.
+        /// The highest cluster version to which the peer agrees.
         version: ClusterVersion,
     },
     /// The link to another process is closed.

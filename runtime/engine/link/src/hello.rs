@@ -38,7 +38,7 @@ pub(crate) struct Hello {
 /// The identity of a process. It is the same for all links of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The lowest and the highest cluster version with which it runs.
+    /// The lowest and the highest cluster version that the process supports.
     pub(crate) versions: (u16, u16),
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,

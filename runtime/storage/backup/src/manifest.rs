@@ -64,7 +64,7 @@ impl fmt::Display for RowsName {
     }
 }
 
-/// It is the same in all versions.
+/// The outer object of a manifest file. Its fields are the same in all versions.
 #[derive(Serialize, Deserialize)]
 struct Envelope {
     format: u32,

@@ -22,7 +22,7 @@ pub struct WriteJob {
     pub(crate) is_roll: bool,
     /// Once the frames are durable, IDENTITY records that the tail cut is no longer pending.
     pub(crate) is_tail_recovered: bool,
-    /// IDENTITY records it, if it has risen.
+    /// The applied cluster version. A higher version than before is written to IDENTITY.
     pub(crate) version: ClusterVersion,
 }
 

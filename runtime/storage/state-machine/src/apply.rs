@@ -65,7 +65,7 @@ const FULL_DISK_DEAD_LETTER_BYTES: u64 = 256 * 1_024;
 /// Why a committed entry cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// The crc of the entry rules that out.
+    /// The entry cannot be parsed, although its checksum is valid.
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// From this entry on, only a newer program gets the same state as the other replicas.

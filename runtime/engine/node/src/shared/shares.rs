@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 /// For how long a refusal is reported.
 const REFUSAL_SHOWN_FOR: Duration = Duration::from_secs(300);
-/// The audit records that a credential may cause at once. A paced redrive has records for each of its steps.
+/// The bytes of audit records that a credential may cause at once. A paced redrive has records for each of its steps.
 pub const AUDIT_BYTES_MAX: u32 = 64 << 20;
-/// After this time it may cause one more byte, which makes about 1 MiB in a day.
+/// The allowance of a credential regains one byte in this time, or about 1 MiB in a day.
 const AUDIT_TIME_PER_BYTE: Duration = Duration::from_millis(80);
 
 /// Cheap to clone.

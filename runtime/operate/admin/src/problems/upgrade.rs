@@ -29,7 +29,7 @@ pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     Some(ProblemInfo { detail, command, ..problem(1, "upgrade_unfinished", title) })
 }
 
-/// `None` without a node.
+/// The names of the nodes, separated by commas; `None` if there is no node.
 fn names<'a>(nodes: impl Iterator<Item = &'a NodeInfo>) -> Option<String> {
     nodes.map(|node| node.name.clone()).reduce(|all, name| format!("{all}, {name}"))
 }
