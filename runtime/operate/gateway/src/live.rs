@@ -6,7 +6,7 @@
 //!
 //! A client that may not read all data gets its own copy of each tick, which is made in a turn of its credential.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -16,7 +16,7 @@ use tidings_admin::Admin;
 use tidings_api::OverviewInfo;
 use tidings_node::handle::NodeHandle;
 use tidings_types::credential::Role;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use crate::caller::Caller;
@@ -42,7 +42,8 @@ struct Shared {
     tick: watch::Sender<Option<(Tick, Arc<OverviewInfo>)>>,
     phase: Mutex<Phase>,
     closed: Notify,
-    free: Arc<Semaphore>,
+    /// The caller of each stream. An entry expires with its [`Viewer`].
+    viewers: Mutex<Vec<Weak<Identity>>>,
 }
 
 /// One tick in both forms, as server-sent events.
@@ -57,8 +58,7 @@ struct Tick {
 struct Viewer {
     node: NodeHandle,
     caller: Caller,
-    identity: Identity,
-    _permit: OwnedSemaphorePermit,
+    identity: Arc<Identity>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,19 +74,14 @@ enum Phase {
 impl Live {
     pub(crate) fn new(admin: Arc<Admin>) -> Self {
         let (tick, _) = watch::channel(None);
-        let free = Arc::new(Semaphore::new(LIVE_VIEWERS_MAX));
-        let phase = Mutex::new(Phase::Idle);
-        Self { shared: Arc::new(Shared { admin, tick, phase, closed: Notify::new(), free }) }
+        let (phase, viewers) = (Mutex::new(Phase::Idle), Mutex::default());
+        Self { shared: Arc::new(Shared { admin, tick, phase, closed: Notify::new(), viewers }) }
     }
 
     /// The body of a response that ends with the client or the node. `None` if there are too many
     /// viewers.
     pub(crate) fn stream(&self, caller: Caller, identity: Identity) -> Option<Body> {
-        if identity.role() != Role::Admin && self.shared.free.available_permits() <= KEPT_FOR_ADMINS
-        {
-            return None;
-        }
-        let permit = Arc::clone(&self.shared.free).try_acquire_owned().ok()?;
+        let identity = self.shared.admit(identity)?;
         let mut phase = self.shared.phase();
         let mut ticks = self.shared.tick.subscribe();
         match *phase {
@@ -102,7 +97,7 @@ impl Live {
         drop(phase);
         let (sender, body) = Channel::new(1);
         let node = self.shared.admin.node();
-        let viewer = Viewer { node: node.clone(), caller, identity, _permit: permit };
+        let viewer = Viewer { node: node.clone(), caller, identity };
         node.core().spawn(viewer.forward(ticks, sender));
         Some(Body::new(body))
     }
@@ -125,6 +120,21 @@ impl Live {
 }
 
 impl Shared {
+    /// Counts a new stream until the result is dropped. Unless it is an administrator's, a credential gets at most half
+    /// of the streams that the other credentials have left.
+    fn admit(&self, identity: Identity) -> Option<Arc<Identity>> {
+        let mut viewers = self.viewers.lock().unwrap_or_else(PoisonError::into_inner);
+        viewers.retain(|viewer| 0 < viewer.strong_count());
+        let own = viewers.iter().filter_map(Weak::upgrade).filter(|it| it.name == identity.name);
+        let n_kept = if identity.role() == Role::Admin { 0 } else { KEPT_FOR_ADMINS + own.count() };
+        if LIVE_VIEWERS_MAX <= viewers.len() + n_kept {
+            return None;
+        }
+        let identity = Arc::new(identity);
+        viewers.push(Arc::downgrade(&identity));
+        Some(identity)
+    }
+
     fn phase(&self) -> MutexGuard<'_, Phase> {
         self.phase.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -286,6 +286,18 @@ fn a_live_stream_ends_with_its_role() {
     }
 }
 
+#[test]
+fn a_greedy_viewer_leaves_live_streams_for_colleagues() {
+    let node = served();
+    let open_all = |name, role| {
+        let person = Person::new(&node, name, role, None);
+        let streams = (0..100).map(|_| person.watch(&node));
+        streams.map_while(|mut it| it.next()?.contains("200").then_some(it)).collect::<Vec<_>>()
+    };
+    let open = [open_all("ann", "viewer"), open_all("bob", "viewer"), open_all("cat", "admin")];
+    assert_eq!(open.map(|streams| streams.len()), [28, 14, 22]);
+}
+
 /// Otherwise an administrator who always keeps one request open could never be locked out.
 #[test]
 fn a_request_that_holds_back_its_body_does_not_outlive_its_role() {
