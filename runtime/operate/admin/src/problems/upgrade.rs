@@ -1,6 +1,7 @@
 //! Problems of nodes that agree to different cluster versions.
 
 use tidings_api::{NodeInfo, ProblemInfo};
+use tidings_types::version::ClusterVersion;
 
 use crate::problems::text::problem;
 
@@ -9,6 +10,8 @@ pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     let current = nodes.iter().map(|node| node.cluster_version).max()?;
     let running = nodes.iter().filter(|node| node.state == "up" && 0 < node.cluster_version);
     let newest = running.clone().map(|node| node.cluster_version_max).max()?;
+    // If all nodes are held, none of them reports the version that this program knows.
+    let newest = newest.max(ClusterVersion::NEWEST.get());
     let command = "tidings node ls".to_owned();
     if let Some(too_old) = names(running.filter(|node| node.cluster_version_max < current)) {
         let detail = format!(
@@ -59,5 +62,12 @@ mod tests {
         assert_eq!(waiting.unwrap(), "The upgrade to cluster version 16 waits for n2, n3");
         let too_old = title(&[("up", 16, 16), ("up", 15, 15), ("up", 15, 16)]);
         assert_eq!(too_old.unwrap(), "Cluster version 16 is too new for n2");
+    }
+
+    #[test]
+    fn a_hold_on_all_nodes_is_not_forgotten() {
+        let newest = ClusterVersion::NEWEST.get();
+        let expected = format!("The upgrade to cluster version {newest} waits for n1, n2");
+        assert_eq!(title(&[("up", newest - 1, newest - 1); 2]), Some(expected));
     }
 }
