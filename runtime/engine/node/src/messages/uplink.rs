@@ -148,8 +148,6 @@ struct Links {
     claimed: BTreeSet<NodeId>,
     /// Why the last attempt has failed, by name or address.
     problems: BTreeMap<String, String>,
-    /// The nodes that have had a link.
-    met: BTreeSet<NodeId>,
     /// Since when only nodes of another cluster have answered.
     other_cluster_since: Option<Instant>,
     is_stopping: bool,
@@ -243,8 +241,8 @@ impl Uplink {
     /// A warning if the addresses seem to leave out a node: they all answer, and none has ever led to it.
     pub(crate) fn unreached_nodes(&self, uptime: Duration) -> Option<String> {
         let links = self.lock();
-        let unreached: Vec<_> =
-            links.nodes.difference(&links.met).map(ToString::to_string).collect();
+        let unreached = links.nodes.iter().filter(|node| !links.versions.contains_key(node));
+        let unreached: Vec<_> = unreached.map(ToString::to_string).collect();
         (UNREACHED_AFTER <= uptime && !unreached.is_empty() && links.problems.is_empty()).then(|| {
             format!(
                 "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
@@ -425,7 +423,6 @@ impl Uplink {
                 return;
             }
             links.up.insert(node, (address, sender));
-            links.met.insert(node);
             links.versions.insert(node, connection.version);
             links.problems.remove(&address.to_string());
         }

@@ -7,6 +7,7 @@ use tidings_command::context::{Context, NodeFlags, parse_n_nodes};
 use tidings_command::error::CliError;
 use tidings_command::output::{Output, count_noun};
 use tidings_config::config::{HTTP_PORT_DEFAULT, Secret};
+use tidings_config::key::variable;
 use tidings_config::load::{Loaded, load};
 use tidings_config::origin::Origin;
 use tidings_launcher::cell::{CellFlags, cell_dir};
@@ -28,7 +29,6 @@ const NODES_DEFAULT: u16 = 3;
 /// Distance between the first ports of two cells, which leaves room for nine nodes.
 const CELL_PORT_STEP: u16 = 100;
 const MIB: u64 = 1 << 20;
-const TOKEN_VARIABLE: &str = "TIDINGS_HTTP__TOKEN";
 
 const ABOUT: &str = "\
 Start a cluster on this machine, with the services of a project file
@@ -235,8 +235,8 @@ async fn start_nodes(context: &Context, cluster: &mut Cluster, args: Args) -> Re
     let mut tokens = running.iter().filter_map(|node| Some(node.config().ok()?.http.token));
     if !token.is_empty() && tokens.any(|old| old != token) {
         let [down, up] = ["tidings down", "tidings up"].map(|it| cluster.command(it));
-        output
-            .hint(&format!("running nodes do not use {TOKEN_VARIABLE} yet: `{down}`, then `{up}`"));
+        let variable = variable("http.token");
+        output.hint(&format!("running nodes do not use {variable} yet: `{down}`, then `{up}`"));
     }
     check_disk_space(context, &args.cluster, &stopped)?;
     let has_others = cluster.nodes().iter().any(|node| node.settings_file().exists());
