@@ -24,6 +24,9 @@ ROOT = Path(__file__).resolve().parent.parent
 MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
 VERSION = MANIFEST["workspace"]["package"]["version"]
 CRATE = ["--locked", "--package=tidings-cli", "--features=brokers,kafka-tls"]
+# These crates are large, and no event passes through them on its way to a user's service.
+COLD_CRATES = ["admin", "analytics", "api", "backup", "checker", "client", "devtools", "launcher"]
+COLD_CRATES += ["notifications", "orders", "users"]
 MACHINE = platform.machine()
 # A wheel with a manylinux tag may expect these libraries on every system.
 SYSTEM_LIBRARY = re.compile(r"(ld-linux.*|lib(c|m|dl|rt|pthread|gcc_s|z))\.so\.\d")
@@ -67,9 +70,11 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 
 def compile_binary() -> Path:
     # The profile inherits the crates that a release build leaves unoptimized, and therefore large.
-    crates = MANIFEST["profile"]["release"]["package"]
-    small = [f'--config=profile.dist.package.{crate}.opt-level="s"' for crate in crates]
-    run("cargo", "build", *CRATE, "--bin=tidings", "--profile=dist", *small)
+    small = [*MANIFEST["profile"]["release"]["package"], *(f"tidings-{it}" for it in COLD_CRATES)]
+    # The level of the binary's own crate also governs the link-time optimization of all crates.
+    levels = dict.fromkeys(small, '"s"') | {"tidings-cli": "2"}
+    options = [f"--config=profile.dist.package.{it}.opt-level={levels[it]}" for it in levels]
+    run("cargo", "build", *CRATE, "--bin=tidings", "--profile=dist", *options)
     metadata = json.loads(run("cargo", "metadata", "--format-version=1", "--no-deps"))
     return Path(metadata["target_directory"], "dist/tidings")
 
@@ -167,7 +172,7 @@ def pack_wheel(tree: Path, library: Path, out: Path) -> Path:
         for name, content in files.items():
             entry = zipfile.ZipInfo(name)
             entry.external_attr = (0o100755 if name == script else 0o100644) << 16
-            wheel.writestr(entry, content, zipfile.ZIP_DEFLATED)
+            wheel.writestr(entry, content, zipfile.ZIP_DEFLATED, compresslevel=9)
     return path
 
 
@@ -178,7 +183,7 @@ def pack_archive(tree: Path, out: Path) -> Path:
 
     name = f"tidings-{VERSION}-{sys.platform}-{MACHINE}"
     path = out / f"{name}.tar.gz"
-    with tarfile.open(path, "w:gz", compresslevel=6) as archive:
+    with tarfile.open(path, "w:gz") as archive:
         archive.add(tree, name, filter=without_owner)
     return path
 
