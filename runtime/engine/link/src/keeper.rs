@@ -12,7 +12,7 @@ use tidings_types::backoff::Backoff;
 use tidings_types::limits::{LINK_PING_INTERVAL, LINK_REDIAL_DELAY_MAX, LINK_REDIAL_DELAY_MIN};
 use tidings_types::seam::{Rng, SplitMix};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 
 use crate::connection::{ClusterStream, Connection};
 use crate::dial::dial;
@@ -123,12 +123,16 @@ async fn watch(
         let tick = async {
             ticks.tick().await;
             // A node whose actor is stuck must send no pings, so that its peers give it up.
-            let _ = network.actor_runtime.spawn(async {}).await;
+            is_actor_stuck(network).await
         };
         tokio::select! {
             () = session.ended() => return peer.end("the connection was closed"),
             () = peer.ending() => return,
-            () = tick => {
+            is_stuck = tick => {
+                // ractor_cluster has pings of its own, which can hide the silence from the peer.
+                if is_stuck {
+                    return peer.end("the actor of this node is stuck");
+                }
                 let is_up = peer.tick(has_received.swap(false, Ordering::Relaxed));
                 if !is_up && Instant::now() > deadline {
                     return peer.end("link setup timed out");
@@ -136,4 +140,16 @@ async fn watch(
             }
         }
     }
+}
+
+/// Waits until the thread of the actor runs a task, or for twice the silence that a peer tolerates.
+async fn is_actor_stuck(network: &Network) -> bool {
+    let mut task = network.actor_runtime.spawn(async {});
+    // With one long timeout, a suspension of the whole process would count too.
+    for _ in 0..2 * network.silent_max.as_millis() / LINK_PING_INTERVAL.as_millis() {
+        if timeout(LINK_PING_INTERVAL, &mut task).await.is_ok() {
+            return false;
+        }
+    }
+    true
 }
