@@ -301,6 +301,11 @@ impl Plan {
         }
     }
 
+    /// The size at which the write buffer of a store is full.
+    pub(crate) const fn buffer_bytes_max(&self) -> usize {
+        4 * self.flush_bytes
+    }
+
     pub(crate) fn has_state(&self, group: GroupId) -> bool {
         self.is_stateful && group == STATEFUL_GROUP
     }

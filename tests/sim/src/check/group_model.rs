@@ -133,6 +133,10 @@ pub(crate) struct GroupModel {
     /// When an event was last settled while the pool of tracked events may have been full. Later events
     /// were perhaps not read before.
     pub(crate) crowded_us: u64,
+    /// When the write buffer of a store was last so full that outcomes had to wait.
+    pub(crate) throttled_us: u64,
+    /// Time and node of each crash of a worker.
+    pub(crate) worker_crashes: Vec<(u64, u32)>,
 }
 
 impl GroupModel {

@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use tidings_core::declaration::Limit;
-use tidings_types::limits::PAYLOAD_BYTES_DEFAULT;
+use tidings_types::limits::{BREAKER_PROBE_INTERVAL, PAYLOAD_BYTES_DEFAULT};
 
-use crate::check::breakers::{lets_pass, may_be_suspect};
-use crate::check::group_model::{GroupModel, Stage, Unsettled, WorkerName};
+use crate::check::breakers::{REPORT_US, lets_pass, may_be_suspect};
+use crate::check::group_model::{Failure, GroupModel, Stage, Unsettled, WorkerName};
 use crate::stats::Stats;
 use crate::workload::{Version, Workload, tenant};
 
@@ -58,12 +58,25 @@ impl Moment<'_> {
         let Stage::Due { at_us } = event.stage else { return None };
         let key_free_us = self.model.key_ended_us.get(&event.key).copied().unwrap_or_default();
         let due_us = at_us.max(key_free_us).max(self.from_us).max(self.model.crowded_us);
+        let due_us = due_us.max(self.model.throttled_us).max(self.paused_until_us(event));
         let results = self.model.results.get(&event.breaker());
         let failed_us = event.failures.last().filter(|it| !it.is_wanted).map(|it| it.at_us);
         let judged_us = self.now_us.saturating_sub(PATIENCE_US);
         let passes = |results| lets_pass(results, failed_us, self.from_us, judged_us);
         let is_held = failed_us.is_some() && !results.is_some_and(passes);
         (due_us <= self.now_us && !is_held).then_some(due_us)
+    }
+
+    /// The end of the pause after a failure at an ejected member that had no substitute, because the only worker of
+    /// the other member was restarting.
+    fn paused_until_us(&self, event: &Unsettled) -> u64 {
+        let Some(&Failure { node, at_us, .. }) = event.failures.last() else { return 0 };
+        let crashes = self.model.worker_crashes.iter().rev();
+        let mut crashes = crashes.take_while(|(crashed_us, _)| at_us < crashed_us + REPORT_US);
+        let is_paused = crashes
+            .any(|&(crashed_us, of)| of != node && crashed_us < at_us + REPORT_US)
+            && may_be_suspect(self.model, (event, node), self.from_us, at_us);
+        if is_paused { at_us + BREAKER_PROBE_INTERVAL.as_micros() as u64 } else { 0 }
     }
 
     /// Since when a limit has been no reason to wait. `None` if the limit is a reason to wait now.

@@ -132,7 +132,7 @@ impl Simulation {
         let uncommitted_bytes_max = self.plan.uncommitted_bytes_max();
         let retention = self.plan.retention;
         let options = ReplicaOptions::new(node, seed);
-        let (flush_bytes, buffer_bytes_max) = (self.plan.flush_bytes, 4 * self.plan.flush_bytes);
+        let (flush_bytes, buffer_bytes_max) = (self.plan.flush_bytes, self.plan.buffer_bytes_max());
         let options = ReplicaOptions {
             uncommitted_bytes_max,
             retention,

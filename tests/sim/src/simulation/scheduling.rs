@@ -94,6 +94,14 @@ impl Simulation {
                 self.scheduling.groups.entry(group).or_default().remove_member(node, now_us);
                 self.disturb();
             }
+            HistoryEvent::WorkerGone { group, node, .. } => {
+                self.scheduling
+                    .groups
+                    .entry(group)
+                    .or_default()
+                    .worker_crashes
+                    .push((now_us, node));
+            }
             HistoryEvent::Up { .. } | HistoryEvent::Healed => self.disturb(),
             HistoryEvent::Settled { group, topic, first, n_events, is_dead } => {
                 for offset in first..first + n_events {
@@ -299,10 +307,14 @@ impl Simulation {
             return self.disturb();
         }
         self.check_timers(from_us);
+        let is_throttled = self.is_any_buffer_high();
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;
-            let Some(model) = scheduling.groups.get(&group.get()) else { continue };
+            let Some(model) = scheduling.groups.get_mut(&group.get()) else { continue };
+            if is_throttled && plan.has_state(group) {
+                model.throttled_us = *now_us;
+            }
             let moment = Moment {
                 model,
                 workload: &plan.workload,
@@ -320,6 +332,12 @@ impl Simulation {
             let result = result.map_err(|what| self.explain_wait(group, &what));
             self.report_violation(group.get(), result);
         }
+    }
+
+    /// Whether a write buffer is half full, so that the leader slows down the writers of rows.
+    fn is_any_buffer_high(&self) -> bool {
+        let mut replicas = self.nodes.iter().filter_map(|node| node.replica());
+        replicas.any(|it| self.plan.buffer_bytes_max() / 2 <= it.store().buffer_bytes())
     }
 
     /// Adds the leader's view of a group, and the settings that can make its events wait.
