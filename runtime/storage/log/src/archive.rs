@@ -130,7 +130,7 @@ impl Reader {
 
 impl Archive {
     /// Tells the archive which events are retained. Files without such events wait for [`Archive::update`].
-    /// The starts must be committed, and must be durable in this log. Does not block.
+    /// The starts must be committed, and a restart should find them committed. Does not block.
     pub fn trim(&self, starts: TopicStarts) {
         self.reader.shared.events().archive.trim(starts);
     }

@@ -2,10 +2,14 @@
 //!
 //! One task runs at a time. A purge waits until a task has copied the events of its entries.
 //! Compaction takes small steps while no other task is due.
+//!
+//! A trim waits until a restart would find its entry committed. Otherwise a restarted leader could lack events of its
+//! snapshot without knowing why, and could not commit that entry if its only follower needs the snapshot.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use tidings_log::{Compactor, Horizons};
+use tidings_log::{Compactor, Horizons, TopicStarts};
 use tidings_types::offset::LogIndex;
 
 use crate::interface::DiskTask;
@@ -28,12 +32,29 @@ pub(crate) struct ArchiveSchedule {
     compact_at: Duration,
     /// The horizons of the last step, unless work may be left for them.
     compacted: Option<Horizons>,
+    /// Each trim waits for the job of the log that writes its commit index.
+    trims: VecDeque<(u64, TopicStarts)>,
 }
 
 impl ArchiveSchedule {
     /// Whether the log may be purged up to this entry.
     pub(crate) fn covers(&self, index: LogIndex) -> bool {
         index <= self.archived
+    }
+
+    pub(crate) fn trim_after(&mut self, job: u64, starts: TopicStarts) {
+        self.trims.push_back((job, starts));
+    }
+
+    /// All jobs of the log up to the given job are durable. Returns the newest trim that has waited for them.
+    pub(crate) fn persisted(&mut self, persisted: u64) -> Option<TopicStarts> {
+        let n_due = self.trims.partition_point(|&(job, _)| job <= persisted);
+        self.trims.drain(..n_due).next_back().map(|(_, starts)| starts)
+    }
+
+    /// A newer trim has overtaken all waiting trims.
+    pub(crate) fn forget_trims(&mut self) {
+        self.trims.clear();
     }
 
     /// The task that prepares the next purge, if there is one, and removes obsolete files.
@@ -43,7 +64,8 @@ impl ArchiveSchedule {
         has_obsolete_files: bool,
         now: Duration,
     ) -> Option<DiskTask> {
-        let through = purge.filter(|&index| !self.covers(index));
+        // A purge often follows a trim, and must not copy the trimmed events.
+        let through = purge.filter(|&index| !self.covers(index) && self.trims.is_empty());
         if self.is_running || now < self.paused_until || through.is_none() && !has_obsolete_files {
             return None;
         }

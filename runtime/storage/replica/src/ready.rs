@@ -206,7 +206,7 @@ impl Consensus {
             return None;
         }
         let job = self.raft.mut_store().append(Vec::new());
-        let (id, commit) = (job.id, self.committed());
+        let (id, commit) = (job.id, LogIndex::new(self.raft.store().hard_state.commit));
         self.write(job, out);
         self.writes.newest().expect("a write was just added").commit = commit;
         Some(id)

@@ -343,6 +343,11 @@ impl Replica {
         self.flushes.persisted(done.job);
         self.wipes.persisted(done, now.mono);
         self.consensus.persisted(done, out);
+        if let Some(starts) = self.archive.persisted(done.job) {
+            self.reader.archive().trim(starts);
+            // On a slow disk, this step may already apply the next trim, for which a purge would wait again.
+            self.purge(now, out);
+        }
     }
 
     fn tick(&mut self, now: StepTime, out: &mut Vec<Output>) {
@@ -436,7 +441,11 @@ impl Replica {
             }
         }
         if has_trimmed {
-            self.trim_archive();
+            match self.consensus.write_hard_state(out) {
+                Some(job) => self.archive.trim_after(job, topic_starts(self.state())),
+                // The log gets its space back only through this trim.
+                None => self.trim_archive(),
+            }
             self.checkpoints.check_retention_soon();
         }
         self.consensus.applied(last);
@@ -593,6 +602,7 @@ impl Replica {
 
     /// Tells the archive which events it need not keep.
     fn trim_archive(&mut self) {
+        self.archive.forget_trims();
         self.reader.archive().trim(topic_starts(self.state()));
     }
 

@@ -193,6 +193,44 @@ fn snapshot_without_voters_is_installed() {
     }
 }
 
+/// A leader removes trimmed files and restarts. Only a follower that needs a snapshot is left, so nothing can be
+/// committed before that snapshot is sent. The leader must remember why it lacks the events of the snapshot.
+#[test]
+fn snapshot_is_sent_after_a_restart_that_follows_a_trim() {
+    for seed in seeds(5) {
+        let mut world = World::new(seed, 3, &[1, 2, 3]);
+        world.is_reliable = true;
+        world.run_for(2_000 * MS);
+        let leader = world.leader().unwrap();
+        let (behind, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+        world.crash(behind);
+        world.after(0, SimEvent::Publish(0));
+        world.run_for(2_000 * MS);
+        stop_publishing(&mut world);
+        // The purge can remove the events from the log only together with their segment.
+        let consensus = &mut world.nodes[leader].running.as_mut().unwrap().replica.consensus;
+        let (roll, mut out) = (consensus.log_mut().roll(), Vec::new());
+        consensus.write(roll, &mut out);
+        world.take(leader, out);
+        purge(&mut world);
+        world.run_for(3_000 * MS);
+        let archive = world.replica(leader).reader().archive();
+        let has_files = || !archive.files().is_empty() || archive.has_obsolete_files();
+        assert!(has_files(), "seed {seed}");
+
+        let trim = command(Token::new(1), Command::Trim { retention: Retention::NONE });
+        world.step(leader, Input::Propose(vec![trim]));
+        (0..1_000).take_while(|_| has_files()).for_each(|_| world.run_for(MS / 10));
+        assert!(!has_files(), "seed {seed}");
+        drop(archive);
+        [leader, lost].into_iter().for_each(|idx| world.crash_after(idx, 0));
+        [leader, behind].into_iter().for_each(|idx| world.start(idx));
+        world.run_for(5_000 * MS);
+        assert_eq!((world.leader(), world.n_restored), (Some(leader), 1), "seed {seed}");
+        check(&world, &[leader, behind]);
+    }
+}
+
 mod slow {
     use super::*;
 
