@@ -34,6 +34,8 @@ pub(crate) struct ArchiveSchedule {
     compacted: Option<Horizons>,
     /// Each trim waits for the job of the log that writes its commit index.
     trims: VecDeque<(u64, TopicStarts)>,
+    /// The job of the last trim for which the next purge waits.
+    awaited_trim: Option<u64>,
 }
 
 impl ArchiveSchedule {
@@ -64,13 +66,20 @@ impl ArchiveSchedule {
         has_obsolete_files: bool,
         now: Duration,
     ) -> Option<DiskTask> {
-        // A purge often follows a trim, and must not copy the trimmed events.
-        let through = purge.filter(|&index| !self.covers(index) && self.trims.is_empty());
+        let through = purge.filter(|&index| !self.covers(index) && !self.awaits_trim());
         if self.is_running || now < self.paused_until || through.is_none() && !has_obsolete_files {
             return None;
         }
         self.is_running = true;
+        self.awaited_trim.take_if(|_| through.is_some());
         Some(DiskTask::UpdateArchive { through })
+    }
+
+    /// A purge often follows a trim, and should not copy the trimmed events. It waits for no later trim, because on a
+    /// slow disk there may always be one.
+    fn awaits_trim(&mut self) -> bool {
+        let ends = self.trims.front().zip(self.trims.back());
+        ends.is_some_and(|(oldest, newest)| oldest.0 <= *self.awaited_trim.get_or_insert(newest.0))
     }
 
     /// The next step of compaction, if one may be due.
@@ -120,5 +129,24 @@ impl ArchiveSchedule {
     pub(crate) fn failed(&mut self, now: Duration) {
         self.is_running = false;
         self.paused_until = now + RETRY_AFTER;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn purge_waits_only_for_earlier_trims() {
+        let mut schedule = ArchiveSchedule::default();
+        schedule.trim_after(1, TopicStarts::default());
+        for job in 1..4 {
+            let purge = Some(LogIndex::new(job));
+            assert!(schedule.start(purge, false, Duration::ZERO).is_none());
+            schedule.trim_after(job + 1, TopicStarts::default());
+            assert!(schedule.persisted(job).is_some());
+            assert!(schedule.start(purge, false, Duration::ZERO).is_some());
+            schedule.updated(purge);
+        }
     }
 }

@@ -345,8 +345,6 @@ impl Replica {
         self.consensus.persisted(done, out);
         if let Some(starts) = self.archive.persisted(done.job) {
             self.reader.archive().trim(starts);
-            // On a slow disk, this step may already apply the next trim, for which a purge would wait again.
-            self.purge(now, out);
         }
     }
 
