@@ -224,10 +224,12 @@ fn file_that_was_deleted_before_the_start_is_damage() {
     let mut node = Node::with_entries(1..200);
     node.purge().unwrap();
     let end = Offset::new(199);
-    assert!(node.log.reader().has_retained(QUIET, end));
+    assert!(node.log.reader().has_retained(QUIET, Offset::ZERO..end));
     node.disk.lose(&format!("{DIR}/{}", node.disk.list(DIR).unwrap()[0]));
     let reader = Node::start(&node.disk).log.reader();
-    reader.check_retained(QUIET, end);
+    reader.check_retained(QUIET, end..end);
+    assert!(!reader.is_damaged(), "the archive learns of a trim later than the state");
+    reader.check_retained(QUIET, Offset::ZERO..end);
     assert!(
         reader.damage()[0].contains("lacks the events of topic 1 from offset 0"),
         "{:?}",

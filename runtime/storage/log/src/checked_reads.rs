@@ -161,7 +161,7 @@ impl Reader {
             Read::Checkpoint { index } => self.verify_checkpoint(index),
             Read::ArchiveFile { name } => self.verify_archive_file(name),
             Read::Frames { from } => self.verify_frames(from).map(drop),
-            Read::Retained { topic, end } => self.verify_retained(topic, end),
+            Read::Retained { topic, end } => self.verify_retained(topic, Offset::ZERO..end),
             Read::Store { at, n_bytes } => page_file::verify(self.disk(), at, n_bytes),
             Read::Inventory => self.verify_inventory(),
             Read::StoreFile => self.shared.failed_reads.store_file(),

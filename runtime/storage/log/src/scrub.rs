@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 
 use tidings_types::id::TopicId;
 use tidings_types::offset::Offset;
@@ -116,15 +117,16 @@ impl Scrubber {
 }
 
 impl Reader {
-    /// Whether this node has the retained events of a topic before `end`, as far as it knows which events are
+    /// Whether this node has the retained events of a topic at these offsets, as far as it knows which events are
     /// retained. Does not block.
-    pub fn has_retained(&self, topic: TopicId, end: Offset) -> bool {
-        self.verify_retained(topic, end).is_ok()
+    pub fn has_retained(&self, topic: TopicId, offsets: Range<Offset>) -> bool {
+        self.verify_retained(topic, offsets).is_ok()
     }
 
-    /// Notes as damage that retained events before `end` are missing, if they are. The node must have applied all
+    /// Notes as damage that retained events at these offsets are missing, if they are. The node must have applied all
     /// committed entries: otherwise an entry may yet trim these events.
-    pub fn check_retained(&self, topic: TopicId, end: Offset) {
-        let _ = self.checked(Read::Retained { topic, end }, || self.verify_retained(topic, end));
+    pub fn check_retained(&self, topic: TopicId, offsets: Range<Offset>) {
+        let read = Read::Retained { topic, end: offsets.end };
+        let _ = self.checked(read, || self.verify_retained(topic, offsets.clone()));
     }
 }

@@ -1,6 +1,7 @@
 //! Reads whole files past the page cache, only to find damage.
 
 use std::io;
+use std::ops::Range;
 
 use tidings_types::id::TopicId;
 use tidings_types::offset::{LogIndex, Offset, Position};
@@ -92,13 +93,14 @@ impl Reader {
         if index == self.shared.purged() { Err(damaged("its file is missing")) } else { Ok(()) }
     }
 
-    /// Verifies that the archive has the retained events before the first events in the log, up to `end`.
+    /// Verifies that the archive has the retained events at these offsets, up to the first events in the log.
     ///
     /// # Errors
     /// Names the first missing events.
-    pub fn verify_retained(&self, topic: TopicId, end: Offset) -> Result<(), ReadError> {
+    pub fn verify_retained(&self, topic: TopicId, offsets: Range<Offset>) -> Result<(), ReadError> {
         let events = self.shared.events();
-        let first = events.archive.files.first_missing(topic, events.archive.starts.of(topic));
+        let (start, end) = (offsets.start.max(events.archive.starts.of(topic)), offsets.end);
+        let first = events.archive.files.first_missing(topic, start);
         let end = events.index.next_start(topic, None).map_or(end, |in_log| in_log.min(end));
         if end <= first {
             return Ok(());

@@ -34,7 +34,6 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
         return Err(Damage::StoreAhead { index }.into());
     }
     reader.archive().trim(topic_starts(state));
-    let checked =
-        state.retained().try_for_each(|(topic, it)| reader.verify_retained(topic, it.end));
+    let checked = state.retained().try_for_each(|(topic, it)| reader.verify_retained(topic, it));
     checked.map_err(OpenError::Incomplete)
 }

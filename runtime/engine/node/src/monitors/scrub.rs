@@ -1,6 +1,7 @@
 //! Checks the files of a node in the background, slowly, so that damage is known before anybody needs the data.
 
 use std::io;
+use std::ops::Range;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -45,14 +46,20 @@ async fn check_inventory(node: &NodeHandle, reader: &Reader) {
 
 /// A file that was deleted while the node was stopped has left no name that could be checked.
 async fn check_retained(node: &NodeHandle, reader: &Reader) {
-    let ends =
-        node.read_state(|state| state.retained().map(|(topic, it)| (topic, it.end)).collect());
-    let mut ends: Vec<(TopicId, Offset)> = ends.await.unwrap_or_default();
-    ends.retain(|&(topic, end)| !reader.has_retained(topic, end));
     // A node that is behind can lack events that later entries trim.
-    if !ends.is_empty() && node.catch_up().await.is_ok() {
-        ends.into_iter().for_each(|(topic, end)| reader.check_retained(topic, end));
+    if !incomplete_topics(node, reader).await.is_empty() && node.catch_up().await.is_ok() {
+        for (topic, offsets) in incomplete_topics(node, reader).await {
+            reader.check_retained(topic, offsets);
+        }
     }
+}
+
+/// The topics of which this node lacks retained events, each with all its retained offsets.
+async fn incomplete_topics(node: &NodeHandle, reader: &Reader) -> Vec<(TopicId, Range<Offset>)> {
+    let topics = node.read_state(|state| state.retained().collect());
+    let mut topics: Vec<_> = topics.await.unwrap_or_default();
+    topics.retain(|(topic, offsets)| !reader.has_retained(*topic, offsets.clone()));
+    topics
 }
 
 async fn run_due_pass(node: &NodeHandle, reader: Reader, interval: Duration) -> io::Result<()> {
