@@ -84,8 +84,8 @@ pub(super) struct GroupDispatcher {
     pub(super) is_throttled: bool,
     /// The pause for too many tracked events was reported.
     is_reported_full: bool,
-    /// The last batch had retries, so first attempts are next.
-    has_retried: bool,
+    /// First attempts are next, if retries are ready too.
+    is_turn_of_first: bool,
     /// The cluster time at which the next wait ends, apart from the wait for a timer.
     wait_end_ms: Option<u64>,
     /// The time of the last requested wake-up.
@@ -483,7 +483,7 @@ impl GroupDispatcher {
             let ids = self.scheduler.take_batch((member, kind), size);
             self.send_batch((member, kind), &ids, step);
             self.members.chose(member);
-            (self.has_retried, has_delivered) = (kind == AttemptKind::Retry, true);
+            (self.is_turn_of_first, has_delivered) = (kind == AttemptKind::Retry, true);
         }
         has_delivered
     }
@@ -502,7 +502,8 @@ impl GroupDispatcher {
         });
         let first = first.filter(|&size| !self.scheduler.waits_to_fill(member_idx, size));
         let n_retries = self.scheduler.batches().running(member_idx).n_retries;
-        let may_retry = first.is_none() || (!self.has_retried && 2 * n_retries < member.n_workers);
+        let may_retry =
+            first.is_none() || (!self.is_turn_of_first && 2 * n_retries < member.n_workers);
         if may_retry && self.scheduler.peek(member_idx, AttemptKind::Retry).is_some() {
             return Some((AttemptKind::Retry, adaptive));
         }
@@ -555,9 +556,12 @@ impl GroupDispatcher {
         mut report: BatchReport,
         step: &mut StepContext<'_>,
     ) -> Result<(), BadMessage> {
-        let Some(Reported { ended, returned }) = self.scheduler.report(member_idx, &report)? else {
-            return Ok(());
-        };
+        let reported = self.scheduler.report(member_idx, &report)?;
+        let Some(Reported { ended, returned, unstarted }) = reported else { return Ok(()) };
+        // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
+        if let Some(kind) = unstarted {
+            self.is_turn_of_first = kind == AttemptKind::First;
+        }
         let speed = &mut self.members.get_mut(member_idx).speed;
         if 0 < report.n_returned {
             speed.batch_returned(!report.duration.is_zero());

@@ -51,6 +51,8 @@ pub(super) struct Reported {
     pub(super) ended: Vec<Option<TrackedId>>,
     /// The events that the member has returned without starting them.
     pub(super) returned: Vec<TrackedId>,
+    /// The kind of the batch, if all of its events have returned.
+    pub(super) unstarted: Option<AttemptKind>,
 }
 
 /// The in-flight batches of one group.
@@ -146,6 +148,7 @@ impl InFlightBatches {
         };
         sent.n_reported = end;
         let returned = sent.events.drain(n_kept..).flatten().collect();
+        let unstarted = sent.events.is_empty().then_some(sent.kind);
         let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
@@ -156,7 +159,7 @@ impl InFlightBatches {
             running.n_retries -= usize::from(is_retry);
         }
         self.mark_dirty(idx);
-        Ok(Some(Reported { ended, returned }))
+        Ok(Some(Reported { ended, returned, unstarted }))
     }
 
     /// Removes all batches of a member without confirming them. Returns the events without an

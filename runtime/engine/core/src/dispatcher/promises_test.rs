@@ -313,6 +313,25 @@ fn probe_that_did_not_start_is_replaced() {
     world.finish();
 }
 
+/// After a panic the next batch reaches a worker that has ended, and returns. If it had used up its turn, the kind
+/// of attempt that panics would get all batches.
+#[test]
+fn retries_and_first_attempts_take_turns_when_each_attempt_panics() {
+    let (mut world, group, topic, worker) = one_emitting_group();
+    world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f"]);
+    for _ in 0..6 {
+        world.work_at(NODE, group, worker);
+        world.now_ms += 200;
+        world.wake();
+        world.crash_at(NODE, group, worker);
+        world.apply_proposals(9);
+        world.worker_up_if_down(NODE, group, worker);
+    }
+    let started: Vec<_> = world.started.iter().map(|seen| seen.2.get()).collect();
+    assert_eq!(started, [0, 1, 0, 2, 1, 3]);
+    world.finish();
+}
+
 /// The reply to a read of an earlier term must not count for a read of this term. A read is in
 /// flight, a new term starts further back in the log, and the late reply comes first.
 #[test]
