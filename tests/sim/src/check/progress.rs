@@ -179,7 +179,10 @@ impl Moment<'_> {
     }
 
     fn is_routed(&self, event: &Unsettled) -> bool {
-        self.workers.iter().any(|((node, _), ..)| self.may_avoid(event, *node))
+        // The only worker of a member may be restarting at this moment.
+        let failed_at = event.failures.iter().map(|failure| failure.node);
+        let nodes = self.workers.iter().map(|((node, _), ..)| *node);
+        nodes.chain(failed_at).any(|node| self.may_avoid(event, node))
     }
 
     fn has_routes(&self) -> bool {
