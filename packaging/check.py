@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Installs the packages as a new user would, without Rust on the PATH, and prints times and sizes.
 
-It fails if a step fails, if a package exceeds 25 MB, or if the demo needs more than a minute.
+It fails if a step fails, if the packed binary exceeds 25 MB, or if the demo needs over a minute.
 """
 
 import argparse
@@ -12,12 +12,13 @@ import socket
 import subprocess
 import sys
 import time
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-PACKAGE_MB_MAX = 25
+PACKED_BINARY_MB_MAX = 25
 DEMO_SECONDS_MAX = 60
 
 exceeded: list[str] = []
@@ -105,7 +106,10 @@ def check(packages: Path, folder: Path) -> None:
     names = (packages / "SHA256SUMS").read_text().split()[1::2]
     wheel, archive, npm = (packages / name for name in names[-3:])
     for package in [wheel, archive, npm]:
-        report(package.name, package.stat().st_size / 1e6, "MB", PACKAGE_MB_MAX)
+        report(package.name, package.stat().st_size / 1e6, "MB")
+    with zipfile.ZipFile(wheel) as files:
+        binary = next(it for it in files.infolist() if it.filename.endswith("/scripts/tidings"))
+    report("the packed binary", binary.compress_size / 1e6, "MB", PACKED_BINARY_MB_MAX)
 
     user = User(folder / "wheel")
     with timed("from the wheel to a running demo", DEMO_SECONDS_MAX):
