@@ -123,8 +123,8 @@ impl Reader {
         self.verify_retained(topic, offsets).is_ok()
     }
 
-    /// Notes as damage that retained events at these offsets are missing, if they are. The node must have applied all
-    /// committed entries: otherwise an entry may yet trim these events.
+    /// Notes as damage that retained events at these offsets are missing, if they are. The node must lead, or have
+    /// applied all committed entries: otherwise an entry may yet trim these events.
     pub fn check_retained(&self, topic: TopicId, offsets: Range<Offset>) {
         let read = Read::Retained { topic, end: offsets.end };
         let _ = self.checked(read, || self.verify_retained(topic, offsets.clone()));

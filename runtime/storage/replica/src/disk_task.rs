@@ -73,7 +73,12 @@ impl DiskTask {
                 (Input::CheckpointRead { index, at, bytes, total }, None)
             }
             Self::ReadEvents { topic, events, max_bytes } => {
-                (Input::EventsRead(reader.export(topic, events, max_bytes).ok()), None)
+                let exported = reader.export(topic, events.clone(), max_bytes);
+                // The scrub would first wait for a commit, which may need this snapshot.
+                if exported.is_err() {
+                    reader.check_retained(topic, events);
+                }
+                (Input::EventsRead(exported.ok()), None)
             }
             Self::ExportRows { start, max_bytes } => {
                 let page = store.export(start, max_bytes).ok();

@@ -134,7 +134,9 @@ impl Simulation {
         let replicas = || self.nodes.iter().filter_map(|node| Some((node, node.replica()?)));
         let Some((leader, leading)) = replicas().find(|(node, _)| node.leads()) else {
             let has_halted = self.nodes.iter().any(|node| node.is_gone);
-            let is_explained = has_halted || replicas().any(|(_, it)| it.forks().next().is_some());
+            let is_explained = has_halted
+                || replicas()
+                    .any(|(_, it)| it.forks().next().is_some() || it.reader().is_damaged());
             return (!is_explained).then(|| "no replica leads, and none says why".to_owned());
         };
         for (node, replica) in replicas() {

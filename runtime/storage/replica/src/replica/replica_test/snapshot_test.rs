@@ -1,5 +1,7 @@
 //! New nodes that need purged entries.
 
+use tidings_log::Disk;
+
 use super::*;
 
 /// Many topics with long names, so that a snapshot takes many parts.
@@ -193,27 +195,34 @@ fn snapshot_without_voters_is_installed() {
     }
 }
 
+/// The leader has events in its archive. Returns the leader, a stopped follower that needs a snapshot, and the other
+/// follower.
+fn with_archived_events(seed: u64) -> (World, [usize; 3]) {
+    let mut world = World::new(seed, 3, &[1, 2, 3]);
+    world.is_reliable = true;
+    world.run_for(2_000 * MS);
+    let leader = world.leader().unwrap();
+    let (behind, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.crash(behind);
+    world.after(0, SimEvent::Publish(0));
+    world.run_for(2_000 * MS);
+    stop_publishing(&mut world);
+    // The purge can remove the events from the log only together with their segment.
+    let consensus = &mut world.nodes[leader].running.as_mut().unwrap().replica.consensus;
+    let (roll, mut out) = (consensus.log_mut().roll(), Vec::new());
+    consensus.write(roll, &mut out);
+    world.take(leader, out);
+    purge(&mut world);
+    world.run_for(3_000 * MS);
+    (world, [leader, behind, lost])
+}
+
 /// A leader removes trimmed files and restarts. Only a follower that needs a snapshot is left, so nothing can be
 /// committed before that snapshot is sent. The leader must remember why it lacks the events of the snapshot.
 #[test]
 fn snapshot_is_sent_after_a_restart_that_follows_a_trim() {
     for seed in seeds(5) {
-        let mut world = World::new(seed, 3, &[1, 2, 3]);
-        world.is_reliable = true;
-        world.run_for(2_000 * MS);
-        let leader = world.leader().unwrap();
-        let (behind, lost) = ((leader + 1) % 3, (leader + 2) % 3);
-        world.crash(behind);
-        world.after(0, SimEvent::Publish(0));
-        world.run_for(2_000 * MS);
-        stop_publishing(&mut world);
-        // The purge can remove the events from the log only together with their segment.
-        let consensus = &mut world.nodes[leader].running.as_mut().unwrap().replica.consensus;
-        let (roll, mut out) = (consensus.log_mut().roll(), Vec::new());
-        consensus.write(roll, &mut out);
-        world.take(leader, out);
-        purge(&mut world);
-        world.run_for(3_000 * MS);
+        let (mut world, [leader, behind, lost]) = with_archived_events(seed);
         let archive = world.replica(leader).reader().archive();
         let has_files = || !archive.files().is_empty() || archive.has_obsolete_files();
         assert!(has_files(), "seed {seed}");
@@ -229,6 +238,22 @@ fn snapshot_is_sent_after_a_restart_that_follows_a_trim() {
         assert_eq!((world.leader(), world.n_restored), (Some(leader), 1), "seed {seed}");
         check(&world, &[leader, behind]);
     }
+}
+
+/// A node looks for missing events only after it has caught up. This leader never will, because its only follower
+/// needs these events.
+#[test]
+fn leader_that_lacks_events_of_its_snapshot_reports_damage() {
+    let (mut world, [leader, behind, lost]) = with_archived_events(1);
+    [leader, lost].into_iter().for_each(|idx| world.crash_after(idx, 0));
+    let disk = &world.nodes[leader].disk;
+    for file in disk.list("archive").unwrap() {
+        disk.remove(&format!("archive/{file}")).unwrap();
+    }
+    [leader, behind].into_iter().for_each(|idx| world.start(idx));
+    world.run_for(5_000 * MS);
+    let damage = world.replica(leader).reader().damage();
+    assert!(damage.iter().any(|error| error.contains("lacks the events")), "{damage:?}");
 }
 
 mod slow {
