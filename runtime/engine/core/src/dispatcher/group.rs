@@ -533,7 +533,9 @@ impl GroupDispatcher {
         let (group, batch) = (step.group, session.batch_id(step.batch_ids.next()));
         let events = ids.iter().copied().map(Some).collect();
         let (n_reported, failed_keys) = (0, FailedKeys::default());
-        scheduler.add_batch(SentBatch { id: batch, member, kind, events, n_reported, failed_keys });
+        let had_turn = self.is_turn_of_first == (kind == AttemptKind::First);
+        let sent = SentBatch { id: batch, member, kind, had_turn, events, n_reported, failed_keys };
+        scheduler.add_batch(sent);
         let runs = deliveries.chunk_by(|a, b| a.topic == b.topic).filter_map(<[_]>::first);
         let new_topics = runs
             .filter(|it| members.get_mut(member).named_topics.insert(it.topic))
@@ -557,9 +559,9 @@ impl GroupDispatcher {
         step: &mut StepContext<'_>,
     ) -> Result<(), BadMessage> {
         let reported = self.scheduler.report(member_idx, &report)?;
-        let Some(Reported { ended, returned, unstarted }) = reported else { return Ok(()) };
+        let Some(Reported { ended, returned, unused_turn }) = reported else { return Ok(()) };
         // A batch that never started keeps its turn. After a panic, the next batch meets a worker that has ended.
-        if let Some(kind) = unstarted {
+        if let Some(kind) = unused_turn {
             self.is_turn_of_first = kind == AttemptKind::First;
         }
         let speed = &mut self.members.get_mut(member_idx).speed;

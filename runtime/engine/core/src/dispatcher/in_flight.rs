@@ -20,6 +20,8 @@ pub(super) struct SentBatch {
     pub(super) id: BatchId,
     pub(super) member: MemberIdx,
     pub(super) kind: AttemptKind,
+    /// It has used the turn of its kind. Other batches are sent because the member cannot take the other kind.
+    pub(super) had_turn: bool,
     /// `None` for events that this leader does not track.
     pub(super) events: Vec<Option<TrackedId>>,
     /// The first `n_reported` events have an outcome.
@@ -51,8 +53,8 @@ pub(super) struct Reported {
     pub(super) ended: Vec<Option<TrackedId>>,
     /// The events that the member has returned without starting them.
     pub(super) returned: Vec<TrackedId>,
-    /// The kind of the batch, if all of its events have returned.
-    pub(super) unstarted: Option<AttemptKind>,
+    /// The kind of the batch, if it had the turn and all of its events have returned.
+    pub(super) unused_turn: Option<AttemptKind>,
 }
 
 /// The in-flight batches of one group.
@@ -148,7 +150,7 @@ impl InFlightBatches {
         };
         sent.n_reported = end;
         let returned = sent.events.drain(n_kept..).flatten().collect();
-        let unstarted = sent.events.is_empty().then_some(sent.kind);
+        let unused_turn = (sent.had_turn && sent.events.is_empty()).then_some(sent.kind);
         let untracked = (first..).zip(&ended).filter(|(_, id)| id.is_none());
         untracked.for_each(|(position, _)| unconfirmed.insert(position));
         if report.is_last {
@@ -159,7 +161,7 @@ impl InFlightBatches {
             running.n_retries -= usize::from(is_retry);
         }
         self.mark_dirty(idx);
-        Ok(Some(Reported { ended, returned, unstarted }))
+        Ok(Some(Reported { ended, returned, unused_turn }))
     }
 
     /// Removes all batches of a member without confirming them. Returns the events without an

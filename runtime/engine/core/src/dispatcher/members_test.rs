@@ -70,6 +70,25 @@ fn suspended_member_past_its_lease_is_fenced() {
     world.finish();
 }
 
+/// The member that panics gets first attempts out of turn, because its retry waits for the other member. When they
+/// return, the turn must stay with that retry.
+#[test]
+fn member_that_panics_does_not_take_the_turn_of_a_retry() {
+    let (mut world, group, topic, broken) = one_event_at_one_of_two();
+    let (healthy, worker) = (NodeId::new(3 - broken.get()), WorkerId::new(0));
+    world.is_instant = true;
+    world.publish_keyed(topic, &["a", "b", "c", "d"]);
+    world.work_at(healthy, group, worker);
+    world.work_at(broken, group, worker);
+    world.crash_at(broken, group, worker);
+    world.apply_proposals(9);
+    world.pass(150);
+    world.work_at(healthy, group, worker);
+    world.take_report_at(healthy, group, worker);
+    assert_eq!(world.holder(group, topic, Offset::ZERO), Some(healthy));
+    world.finish();
+}
+
 /// The other member has got the event and returned it. It may have run there, so the old success must not count.
 #[test]
 fn returning_member_loses_an_event_that_another_member_has_got() {

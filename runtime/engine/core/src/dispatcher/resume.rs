@@ -176,7 +176,15 @@ impl GroupDispatcher {
         if is_recalled || events.iter().any(Option::is_some) {
             let kind = if is_retry { AttemptKind::Retry } else { AttemptKind::First };
             let n_reported = resumed.n_reported as usize;
-            let sent = SentBatch { id: batch, member, kind, events, n_reported, failed_keys };
+            let sent = SentBatch {
+                id: batch,
+                member,
+                kind,
+                had_turn: false,
+                events,
+                n_reported,
+                failed_keys,
+            };
             self.scheduler.add_batch(sent);
         }
         if is_recalled {
