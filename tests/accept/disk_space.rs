@@ -113,6 +113,8 @@ mod slow {
         for has_backlog in sized(&[true][..], &[true, false]) {
             for small in SmallNode::of_each_size() {
                 let n_events = if *has_backlog { sized(5, 10) * small.size_mib } else { 50 };
+                // More events would not fit into one request.
+                let n_events = n_events.min(8_000);
                 small.grow("the state of the group hoard", |step| {
                     if small.node.json("/v1/groups/hoard")["lag"] == 0 {
                         small
