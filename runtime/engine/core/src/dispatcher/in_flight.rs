@@ -20,7 +20,7 @@ pub(super) struct SentBatch {
     pub(super) id: BatchId,
     pub(super) member: MemberIdx,
     pub(super) kind: AttemptKind,
-    /// It has used the turn of its kind. Other batches are sent because the member cannot take the other kind.
+    /// `false` if the batch was sent out of turn, because the member could take no attempt of the other kind.
     pub(super) had_turn: bool,
     /// `None` for events that this leader does not track.
     pub(super) events: Vec<Option<TrackedId>>,
