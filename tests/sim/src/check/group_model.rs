@@ -24,6 +24,8 @@ pub(crate) struct Unsettled {
     pub(crate) stage: Stage,
     /// The ends of its failed attempts, oldest first.
     pub(crate) failures: Vec<Failure>,
+    /// Whether the log has one of these failures. If a crash has lost them all, the next attempt is a first attempt.
+    pub(crate) has_committed_failure: bool,
 }
 
 impl Unsettled {
@@ -148,6 +150,12 @@ impl GroupModel {
 
     pub(crate) fn get(&self, place: Place) -> Option<&Unsettled> {
         self.unsettled.get(self.numbers.get(&place)?)
+    }
+
+    pub(crate) fn commit_failure(&mut self, place: Place) {
+        if let Some(event) = self.numbers.get(&place).and_then(|n| self.unsettled.get_mut(n)) {
+            event.has_committed_failure = true;
+        }
     }
 
     /// See [`Attempt::order`].

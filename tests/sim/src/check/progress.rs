@@ -206,7 +206,7 @@ impl Moment<'_> {
         due_us: u64,
         stats: &mut Stats,
     ) -> Result<(), String> {
-        let is_retry = !event.failures.is_empty();
+        let is_retry = event.has_committed_failure;
         let is_for_all = self.is_for_all(event);
         let has_turn = self.model.running.iter().any(|attempt| attempt.is_retry() == is_retry);
         if !is_for_all || has_turn || self.workload.tenant_limit != Limit::default() {

@@ -134,6 +134,7 @@ impl Simulation {
                 n_bytes: stored.payload().len(),
                 stage: Stage::Due { at_us: self.now_us },
                 failures: Vec::new(),
+                has_committed_failure: false,
             };
             for &(group, _) in &subscriptions {
                 let model = self.scheduling.groups.entry(group).or_default();
@@ -257,6 +258,7 @@ impl Simulation {
         }
         let is_counted = n_uncounted == known.1;
         *known = (attempt, n_uncounted);
+        self.scheduling.groups.entry(group).or_default().commit_failure(place);
         if !is_counted {
             self.stats.uncounted += 1;
             self.record(HistoryEvent::Uncounted {
