@@ -4,6 +4,7 @@
 //! names must lead out.
 
 use serde_json::{Value, json};
+use tidings_types::limits::BALLAST_BYTES;
 
 use crate::harness::*;
 
@@ -59,7 +60,11 @@ impl SmallNode {
         self.node.kill();
         self.disk.fill(0);
         self.node.spawn(test_node("profiles", self.node.folder.path()));
-        let problem = eventually(secs(60), || self.problem("disk_full").ok_or("it is not full"));
+        let problem = eventually(secs(60), || {
+            // The start may finish a purge of the log. The other program takes that space too.
+            self.disk.fill(BALLAST_BYTES);
+            self.problem("disk_full").ok_or("it is not full")
+        });
         assert_contains(&problem, holder);
         for words in
             ["credential revoke hog", "group pause hoard", &format!("{command} --dry-run"), command]

@@ -108,7 +108,8 @@ impl SmallDisk {
 
     /// Fills the disk until at most this many bytes are free.
     pub(crate) fn fill(&self, left_bytes: u64) {
-        let (mut ballast, step) = (File::create(self.join("ballast")).unwrap(), vec![1; 1 << 20]);
+        let ballast = File::options().create(true).append(true).open(self.join("ballast"));
+        let (mut ballast, step) = (ballast.unwrap(), vec![1; 1 << 20]);
         // The node also uses space meanwhile.
         let free_bytes = || rustix::fs::statvfs(self.join("")).map(|it| it.f_bavail * it.f_frsize);
         while left_bytes < free_bytes().unwrap() && ballast.write_all(&step).is_ok() {}
