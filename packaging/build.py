@@ -103,9 +103,10 @@ def files_in(folder: Path) -> list[Path]:
 
 
 def copy_crates(folder: Path) -> None:
-    """Copies the published crates, and the manifest from which they inherit their settings."""
+    """Copies the published crates, the patches, and the manifest with their common settings."""
     dependencies = MANIFEST["workspace"]["dependencies"].values()
     crates = [it["path"] for it in dependencies if "path" in it and "version" in it]
+    crates += [it["path"] for it in MANIFEST["patch"]["crates-io"].values()]
     for crate in crates:
         unneeded = shutil.ignore_patterns(".*", "target", "tests", "*_test.rs")
         shutil.copytree(ROOT / crate, folder / crate, ignore=unneeded)

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Folder and package of each crate, lowest layer first.
-const LAYERS: [(&str, &str); 25] = [
+const LAYERS: [(&str, &str); 26] = [
+    ("runtime/base/protobuf-build", "protobuf-build"),
     ("runtime/base/types", "tidings-types"),
     ("runtime/base/api", "tidings-api"),
     ("runtime/base/schema", "tidings-schema"),
@@ -49,7 +50,7 @@ const BANNED: [(&str, &str, &[&str]); 10] = [
     ("tokio::spawn", "an actor, or a named runtime handle", &[]),
     ("raft::", "the types of tidings-replica", &["runtime/storage/replica/"]),
     ("ractor::", "the handles of tidings-node", &["runtime/engine/link/", "runtime/engine/node/"]),
-    ("env::var", "tidings_config::load", &["cluster-config/"]),
+    ("env::var", "tidings_config::load", &["cluster-config/", "runtime/base/protobuf-build/"]),
 ];
 
 /// Names that the project used before 0.1, what to write instead, and the files that may use them

@@ -17,6 +17,8 @@ fn new(folder: &Folder, words: &str) -> Command {
 fn shell(folder: &Folder, line: &str) -> String {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).current_dir(folder.join("billing"));
+    // No project may need the machine's protoc.
+    shell.env("PROTOC", "/bin/false");
     shell.env("TIDINGS_BIN", binary()).env_remove("CARGO_TARGET_DIR").text()
 }
 
