@@ -23,7 +23,6 @@ const RETENTION_BYTES_MIN: u64 = SEGMENT_BYTES;
 const SCRUB_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// All violated rules, each with the key to change.
-#[expect(clippy::too_many_lines, reason = "one check for each rule")]
 pub(crate) fn validate(config: &Config) -> Vec<(&'static str, String)> {
     let mut wrong = Vec::new();
     let mut check = |key, holds: bool, reason: String| {

@@ -93,7 +93,6 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// Named inputs that reach each action, a group with possible poison events, and a stateful group.
-#[expect(clippy::too_many_lines, reason = "a table")]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let id = Token::new(1);
     let checkpoint =

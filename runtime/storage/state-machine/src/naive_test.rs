@@ -522,7 +522,6 @@ impl Model {
         Ok(reply)
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each command")]
     fn apply_command(&mut self, at: u32, body: &[u8]) -> Result<CommandReply, Refused> {
         match Command::parse(body).map_err(|_| Refused::Malformed)? {
             Command::ChangeCredential { .. }

@@ -101,7 +101,6 @@ impl CliError {
 }
 
 impl From<LaunchError> for CliError {
-    #[expect(clippy::too_many_lines, reason = "one arm for each error")]
     fn from(error: LaunchError) -> Self {
         let what = error.to_string();
         let (code, help) = match error {

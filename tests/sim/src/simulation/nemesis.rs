@@ -15,7 +15,6 @@ const DRAIN_POLL_US: u64 = 10 * MS;
 const FLAPS: u64 = 4;
 
 impl Simulation {
-    #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
     pub(crate) fn inject(&mut self, fault: Fault) {
         if self.is_calm {
             return;

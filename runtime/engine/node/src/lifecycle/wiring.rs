@@ -113,7 +113,6 @@ impl fmt::Debug for NodeActors {
 }
 
 /// Starts the PubSub actor, then the supervisor of each service. An instance has no replica.
-#[expect(clippy::too_many_lines, reason = "one line for each field of the shared state")]
 pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> NodeActors {
     let mut rng = SplitMix::new(node_parts.seed);
     let storage = start.as_ref().map(|it| Storage {

@@ -356,7 +356,6 @@ impl World {
         self.take(idx, out);
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each output")]
     fn take(&mut self, idx: usize, out: Vec<Output>) {
         let (id, start) = (self.nodes[idx].id, self.nodes[idx].start);
         for output in out {

@@ -65,7 +65,6 @@ pub(super) fn parse(state: &StateMachine, bytes: &[u8]) -> Result<Command, Refus
     if needed <= state.version { Ok(command) } else { Err(Refused::NeedsUpgrade { needed }) }
 }
 
-#[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn execute(
     state: &mut StateMachine,
     command: Command,
