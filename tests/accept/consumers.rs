@@ -175,6 +175,27 @@ fn the_exit_code_of_a_command_is_its_outcome() {
     assert_eq!(node.json("/v1/groups/shell/dead/users/1")["message"], "no address");
 }
 
+#[test]
+#[ignore = "acceptance"]
+fn a_command_gets_events_after_its_secret_was_rotated() {
+    let node = node_with_sign_ups(1);
+    let write_secret = |words: &str| {
+        let new = node.folder.write("secret.new", node.run(words)["secret"].as_str().unwrap());
+        std::fs::rename(new, node.folder.join("secret")).unwrap();
+    };
+    write_secret("credential create shell --consume shell=users");
+    let mut command = node.command("consume shell --topic users -n 2 -- true");
+    command.env("TIDINGS_CREDENTIAL_FILE", node.folder.join("secret"));
+    let mut consumer = Process::start(command, node.folder.join("consume.log"));
+    consumer.wait_until(secs(60), || node.try_run("group show shell").is_ok());
+    // The second rotation ends the first secret at once.
+    write_secret("credential rotate shell --keep-old 1h");
+    node.run("credential rotate shell --keep-old 1h");
+    node.post_events("users", [sign_up(1)]).unwrap();
+    assert!(consumer.wait(secs(60)).success());
+    node.wait_until_settled();
+}
+
 /// The command is held while first the node and then the consumer get SIGTERM. Nothing may be repeated.
 #[test]
 #[ignore = "acceptance"]

@@ -4,15 +4,17 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{ChildStderr, Command, ExitStatus, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use rustix::process::{Pid, kill_process_group};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tidings::api::routes::{Lease, Report, StopClient};
 use tidings::api::{
-    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome,
+    ClientRequest, ClientState, LeaseRequest, OutcomeKind, ReportRequest, ReportedOutcome, Request,
     StopClientRequest,
 };
 use tidings_client::{ClientError, NodeClient};
@@ -77,7 +79,8 @@ struct Position {
 
 struct Consumer<'a> {
     context: &'a Context,
-    client: NodeClient,
+    /// It is replaced when the secret has been rotated.
+    client: Mutex<NodeClient>,
     identity: ClientRequest,
     args: Args,
 }
@@ -85,8 +88,8 @@ struct Consumer<'a> {
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
     let mut n_left = args.number.unwrap_or(u64::MAX);
-    let consumer =
-        Consumer { context, client: context.client_of_service()?, identity: identity(), args };
+    let client = Mutex::new(context.client_of_service()?);
+    let consumer = Consumer { context, client, identity: identity(), args };
     let (mut last_error, mut is_stopping) = (String::new(), false);
     context.output.hint("waiting for events; press Ctrl-C to stop");
     while 0 < n_left && !is_stopping {
@@ -107,9 +110,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     // Otherwise the node notices the end after a few seconds.
     let stopped = StopClientRequest { state: ClientState::Stopped };
-    let _ =
-        timeout(WAIT, consumer.client.call(StopClient::request(&consumer.identity.id, &stopped)))
-            .await;
+    let announcing = consumer.call(|| StopClient::request(&consumer.identity.id, &stopped));
+    let _ = timeout(WAIT, announcing).await;
     Ok(())
 }
 
@@ -146,7 +148,7 @@ impl Consumer<'_> {
             wait_ms: Some(millis(WAIT)),
             lease_ms: Some(millis(*lease)),
         };
-        let leased = match self.client.call(Lease::request(group, &body)).await {
+        let leased = match self.call(|| Lease::request(group, &body)).await {
             Ok(leased) => leased,
             Err(error) if is_temporary(&error) => {
                 if std::mem::replace(last_error, error.to_string()) != *last_error {
@@ -165,7 +167,7 @@ impl Consumer<'_> {
 
     async fn handle(&self, lease: &str, event: &RawValue) -> Result<(), CliError> {
         let Position { topic, offset } = serde_json::from_str(event.get()).map_err(|error| {
-            let server = self.client.url().to_owned();
+            let server = self.client().url().to_owned();
             ClientError::NotUnderstood { server, reason: error.to_string() }
         })?;
         // Line breaks in JSON are white space, because strings escape them.
@@ -213,13 +215,34 @@ impl Consumer<'_> {
     async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
         let (body, began) = (ReportRequest { outcomes }, Instant::now());
         loop {
-            match self.client.call(Report::request(lease, &body)).await {
+            match self.call(|| Report::request(lease, &body)).await {
                 Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
                     sleep(RETRY_DELAY).await;
                 }
                 reported => return reported.map(drop),
             }
         }
+    }
+
+    /// Sends a request. If the node refuses the secret, it reads the secret again and repeats the request once.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        request: impl Fn() -> Request<T>,
+    ) -> Result<T, ClientError> {
+        let client = self.client().clone();
+        let result = client.call(request()).await;
+        if let Err(ClientError::Refused(problem)) = &result
+            && problem.status == 401
+            && let Ok(renewed) = self.context.client_of_service()
+        {
+            *self.client() = renewed.clone();
+            return renewed.call(request()).await;
+        }
+        result
+    }
+
+    fn client(&self) -> MutexGuard<'_, NodeClient> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
