@@ -1,5 +1,6 @@
 // One call of a handler, from decoding its events to their outcomes.
 
+import { inOwnContext } from "./context.js";
 import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
 import { DataError, Fatal, RetryIn, Skip, Unavailable, describe } from "./errors.js";
 import { copy } from "./json.js";
@@ -78,9 +79,10 @@ export class Call implements CallView {
     if (!first) return this.#finish();
     let pending;
     try {
-      pending = isTracing()
-        ? inSpan(this.host.group, first.event, () => this.#invoke(first, 0))
-        : this.#invoke(first, 0);
+      const invoke = () => this.#invoke(first, 0);
+      pending = inOwnContext(() =>
+        isTracing() ? inSpan(this.host.group, first.event, invoke) : invoke(),
+      );
     } catch (error) {
       return this.#finish({ error });
     }

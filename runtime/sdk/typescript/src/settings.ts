@@ -1,12 +1,13 @@
 // The settings of a client, from its options and the environment.
 
 import { readFileSync } from "node:fs";
-import { basename, parse } from "node:path";
+import { basename, parse, resolve } from "node:path";
 import { type Logger, defaultLogger } from "./log.js";
 import { type Duration, millis, monotonicMs } from "./time.js";
 
 const VERSION = "0.1.0";
-const CREDENTIAL_REREAD_MS = 1_000;
+/** A file with a secret or with authorities is read again after this time. */
+const REREAD_MS = 1_000;
 
 /** How a program reaches the cluster. The defaults suit `tidings serve` and `tidings up`. */
 export interface ClientOptions {
@@ -24,46 +25,48 @@ export interface ClientOptions {
   logger?: Logger | undefined;
 }
 
+/** The options of a request that a rotation changes. */
+export interface Access {
+  readonly headers: Readonly<Record<string, string>>;
+  /** The authorities in PEM, or `undefined` for the list of Node.js. */
+  readonly ca: string | undefined;
+}
+
 export class Settings {
   /** Without a final slash. */
   readonly urls: string[];
-  readonly ca: string | undefined;
   readonly timeoutMs: number;
   readonly program: string;
   readonly logger: Logger;
-  readonly #credentialFile: string | undefined;
-  #headers: Readonly<Record<string, string>>;
-  #readAt = monotonicMs();
+  readonly #caFile: RotatedFile | undefined;
+  readonly #credentialFile: RotatedFile | undefined;
+  #token: string | undefined;
+  #access: Access;
 
   constructor(options: ClientOptions) {
     const { env } = process;
     const server = options.server ?? (env.TIDINGS_CLIENT__SERVER || "http://127.0.0.1:7270");
     this.urls = String(server).split(",").map(checkedUrl);
-    const caFile = options.caFile ?? env.TIDINGS_CLIENT__CA_FILE;
-    this.ca = caFile ? readFileSync(caFile, "utf8") : undefined;
     this.timeoutMs = millis(options.timeout ?? (env.TIDINGS_CLIENT__TIMEOUT || "10s"));
     this.program = options.program ?? programName();
     this.logger = options.logger ?? defaultLogger();
-    const token =
+    const open = (path?: string) => (path ? new RotatedFile(path, this.logger) : undefined);
+    this.#caFile = open(options.caFile ?? env.TIDINGS_CLIENT__CA_FILE);
+    this.#token =
       options.token ?? (env.TIDINGS_CLIENT__TOKEN || env.TIDINGS_CREDENTIAL || undefined);
-    this.#credentialFile = token === undefined ? env.TIDINGS_CREDENTIAL_FILE : undefined;
-    this.#headers = this.#headersWith(
-      this.#credentialFile ? readFileSync(this.#credentialFile, "utf8") : token,
-    );
+    if (this.#token === undefined) this.#credentialFile = open(env.TIDINGS_CREDENTIAL_FILE);
+    this.#access = { headers: this.#headersWith(this.#token), ca: undefined };
   }
 
-  /** The headers of each request. The file of the credential is read again, so a rotation needs no restart. */
-  headers(): Readonly<Record<string, string>> {
-    if (this.#credentialFile && monotonicMs() - this.#readAt > CREDENTIAL_REREAD_MS) {
-      this.#readAt = monotonicMs();
-      try {
-        const token = readFileSync(this.#credentialFile, "utf8");
-        if (token) this.#headers = this.#headersWith(token);
-      } catch (error) {
-        this.logger.warn({ error: String(error) }, "keeping the previous credential");
-      }
+  /** It is the same object until a file has changed. The files were read at most `maxAgeMs` ago. */
+  access(maxAgeMs = REREAD_MS): Access {
+    const token = this.#credentialFile?.text(maxAgeMs) ?? this.#token;
+    const ca = this.#caFile?.text(maxAgeMs);
+    if (token !== this.#token || ca !== this.#access.ca) {
+      this.#token = token;
+      this.#access = { headers: this.#headersWith(token), ca };
     }
-    return this.#headers;
+    return this.#access;
   }
 
   #headersWith(token: string | undefined): Record<string, string> {
@@ -72,6 +75,37 @@ export class Settings {
       "user-agent": `${this.program.replace(/[^\w.-]/g, "_").slice(0, 64)} tidings-typescript/${VERSION}`,
       ...(token && { authorization: `Bearer ${token.trim()}` }),
     };
+  }
+}
+
+/** A file that may be replaced while the program runs. An empty or unreadable file keeps the last text. */
+class RotatedFile {
+  readonly #path: string;
+  #text: string;
+  #readAt = monotonicMs();
+  #isBroken = false;
+
+  constructor(
+    path: string,
+    private readonly logger: Logger,
+  ) {
+    this.#path = resolve(path);
+    this.#text = readFileSync(this.#path, "utf8");
+  }
+
+  text(maxAgeMs: number): string {
+    if (monotonicMs() - this.#readAt < maxAgeMs) return this.#text;
+    this.#readAt = monotonicMs();
+    try {
+      const text = readFileSync(this.#path, "utf8");
+      if (text.trim()) this.#text = text;
+      this.#isBroken = false;
+    } catch (error) {
+      if (!this.#isBroken)
+        this.logger.warn({ error: String(error) }, "keeping the previous content of a file");
+      this.#isBroken = true;
+    }
+    return this.#text;
   }
 }
 

@@ -1,5 +1,6 @@
 // Opens the resources of a service and runs its tasks, and restarts both after failures.
 
+import { inOwnContext } from "./context.js";
 import type { ServiceCx } from "./cx.js";
 import type { Host } from "./delivery.js";
 import { describe } from "./errors.js";
@@ -95,7 +96,7 @@ export class Supervisor {
     let failingSince: number | undefined;
     while (!signal.aborted) {
       const startedAt = monotonicMs();
-      const [result] = await Promise.allSettled([(async () => run(this.#cx))()]);
+      const [result] = await Promise.allSettled([inOwnContext(async () => run(this.#cx))]);
       if (signal.aborted) return;
       const now = monotonicMs();
       const hasRecovered = now - startedAt >= stableMs;

@@ -6,7 +6,7 @@ import { clearTimeout, setTimeout } from "node:timers";
 import { urlToHttpOptions } from "node:url";
 import { type Problem, RequestError, describe } from "./errors.js";
 import { isRecord, parse } from "./json.js";
-import type { Settings } from "./settings.js";
+import type { Access, Settings } from "./settings.js";
 import { backoffMs, monotonicMs, sleep } from "./time.js";
 
 /** A node that takes longer than this, beyond the time that it was asked to wait, may hang. */
@@ -48,10 +48,7 @@ export class Transport {
   constructor(readonly settings: Settings) {
     this.#servers = settings.urls.map((url) => {
       const { protocol, hostname, port, path } = urlToHttpOptions(new URL(url));
-      const agent =
-        protocol === "https:"
-          ? new https.Agent({ keepAlive: true, ca: settings.ca })
-          : new http.Agent({ keepAlive: true });
+      const agent = new (protocol === "https:" ? https : http).Agent({ keepAlive: true });
       return {
         url,
         pathPrefix: path?.replace(/\/$/, "") ?? "",
@@ -100,14 +97,13 @@ export class Transport {
   async sendOnce<T>(request: Request, timeoutMs: number, cursor = this.#cursor): Promise<T> {
     checkSize(request.body);
     const { index } = cursor;
+    const access = this.settings.access();
     try {
-      return (await exchange(
-        this.#servers[index]!,
-        request,
-        this.settings.headers(),
-        timeoutMs,
-      )) as T;
+      return (await exchange(this.#servers[index]!, request, access, timeoutMs)) as T;
     } catch (error) {
+      const isUnauthorized = error instanceof RequestError && error.status === 401;
+      if (isUnauthorized && this.settings.access(0) !== access)
+        return this.sendOnce(request, timeoutMs, cursor);
       if (index === cursor.index && isFaultOfNode(error) && !request.signal?.aborted) {
         cursor.index = (index + 1) % this.#servers.length;
       }
@@ -146,14 +142,14 @@ function isFaultOfNode(error: unknown): boolean {
 function exchange(
   server: Server,
   request: Request,
-  headers: Record<string, string>,
+  access: Access,
   timeoutMs: number,
 ): Promise<unknown> {
   return new Promise((resolve, reject) => {
     const { method, signal, contentType } = request;
     signal?.throwIfAborted();
     const path = server.pathPrefix + request.path;
-    const outgoing = http.request({ ...server.options, method, path, headers, signal });
+    const outgoing = http.request({ ...server.options, ...access, method, path, signal });
     if (contentType) outgoing.setHeader("content-type", contentType);
 
     const deadline = monotonicMs() + timeoutMs;

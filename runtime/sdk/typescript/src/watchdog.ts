@@ -3,7 +3,7 @@
 // The open leases are in shared memory, so a lease costs no message and does not wake the thread.
 
 import { Worker } from "node:worker_threads";
-import type { Settings } from "./settings.js";
+import type { Access, Settings } from "./settings.js";
 import { monotonicMs } from "./time.js";
 
 const PATH_BYTES_MAX = 512;
@@ -69,7 +69,7 @@ export class Slot {
 export class Watchdog {
   readonly #board: Board;
   #thread: Worker | undefined;
-  #headers: object | undefined;
+  #access: Access | undefined;
 
   constructor(
     private readonly settings: Settings,
@@ -81,11 +81,11 @@ export class Watchdog {
 
   /** With `ownsProcess`, a handler that blocks for a minute beyond its timeout ends the process. */
   start(ownsProcess: boolean): void {
-    const { urls, ca, logger } = this.settings;
+    const { urls, logger } = this.settings;
     const isDebugged =
       process.features.inspector && process.getBuiltinModule("node:inspector").url();
     const mayKill = ownsProcess && !isDebugged;
-    const workerData: ThreadData = { board: this.#board, urls, ca, mayKill };
+    const workerData: ThreadData = { board: this.#board, urls, mayKill };
     const warn = (error: unknown) =>
       logger.warn(
         { error: String(error) },
@@ -114,12 +114,12 @@ export class Watchdog {
       : new Slot(this.#board, index, path, confirmedAt);
   }
 
-  /** Tells the thread that the event loop runs, and keeps its credential current. */
+  /** Tells the thread that the event loop runs, and keeps its credential and authorities current. */
   pulse(now: number): void {
     this.#board.pulse[0] = now;
-    const headers = this.settings.headers();
-    if (headers !== this.#headers) this.#thread?.postMessage(headers);
-    this.#headers = headers;
+    const access = this.settings.access();
+    if (access !== this.#access) this.#thread?.postMessage(access);
+    this.#access = access;
   }
 
   async stop(): Promise<void> {
@@ -130,7 +130,6 @@ export class Watchdog {
 interface ThreadData {
   board: Board;
   urls: string[];
-  ca: string | undefined;
   mayKill: boolean;
 }
 
@@ -142,13 +141,13 @@ function threadMain(): void {
   const INTERVAL_MS = 1_000;
   const OVERDUE_TICKS_MAX = 60;
   const { workerData, parentPort } = process.getBuiltinModule("node:worker_threads");
-  const { board, urls, ca, mayKill } = workerData as ThreadData;
+  const { board, urls, mayKill } = workerData as ThreadData;
   const slotBytes = board.paths.length / board.pathLengths.length;
-  let headers = {};
+  let access = {};
   let current = 0;
   // Ticks are counted instead of time, because a suspended process has not hung.
   let nOverdueTicks = 0;
-  parentPort?.on("message", (latest: object) => (headers = latest));
+  parentPort?.on("message", (latest: Access) => (access = latest));
 
   setInterval(() => {
     const now = Number(process.hrtime.bigint()) / 1e6;
@@ -170,7 +169,7 @@ function threadMain(): void {
       if (length === 0) return;
       const path = Buffer.from(board.paths.buffer, index * slotBytes, length);
       const sentPath = path.toString();
-      const options = { method: "POST", headers, ca, signal: AbortSignal.timeout(3 * INTERVAL_MS) };
+      const options = { ...access, method: "POST", signal: AbortSignal.timeout(3 * INTERVAL_MS) };
       request(url + sentPath, options)
         .on("error", () => (current = Math.max(current, turn + 1)))
         .on("response", (response) => {

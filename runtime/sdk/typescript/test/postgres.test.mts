@@ -221,6 +221,22 @@ test("after a timeout or a lost lease, a handler holds no lock and cannot write"
   assert.deepEqual(await effects(), ["call 3"]);
 });
 
+test("a statement behind a migration ends soon after its handler, whatever the server allows", async (t) => {
+  const patient = `${serviceUrl}?options=-c%20statement_timeout%3D10min`;
+  const node = await start(t, [ledger({ timeout: 300 }, patient).on(Job, noteAndEmit)]);
+  const migration = await server.pool.connect();
+  try {
+    await migration.query("begin; lock table effects");
+    await node.publish(Job, "behind the lock");
+    await node.advance("1m");
+    assert.match((await node.deadLetters())[0]!.message, /timeout of 300 ms/);
+    // PostgreSQL does not notice the cut connection, so each attempt would cost it a backend.
+    await until(async () => (await locks("not granted")).length === 0, 100);
+  } finally {
+    migration.release(true);
+  }
+});
+
 slowTest(
   "a slow statement is the fault of its handler, and a wait for the pool is not",
   async (t) => {

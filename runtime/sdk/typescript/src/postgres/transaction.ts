@@ -7,10 +7,13 @@ import { Loan } from "./loan.js";
 import { INSERT, type Row } from "./outbox.js";
 import * as sqlstate from "./sqlstate.js";
 
-/** The timeouts free the locks of a process that hangs. An acknowledged commit must survive a crash. */
+/**
+ * The timeouts free the locks of a process that hangs, and end a statement whose connection was cut. An
+ * acknowledged commit must survive a crash.
+ */
 const configure = (ms: number) => `
   select set_config('idle_in_transaction_session_timeout', '${ms}', true),
-    case when current_setting('statement_timeout') = '0'
+    case when current_setting('statement_timeout')::interval not between '1ms' and '${ms}ms'
       then set_config('statement_timeout', '${ms}', true) end,
     case when current_setting('synchronous_commit') = 'off'
       then set_config('synchronous_commit', 'on', true) end`;
