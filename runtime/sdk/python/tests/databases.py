@@ -69,6 +69,17 @@ class Server:
     def n_open_transactions(self) -> int:
         return len(self.run("select 1 from pg_locks where relation = 'effects'::regclass"))
 
+    def n_waiting(self) -> int:
+        """The number of statements that wait for a lock."""
+        return len(self.run("select 1 from pg_locks where not granted"))
+
+    @contextmanager
+    def locking(self, table: str) -> Iterator[None]:
+        """Holds the lock of a migration."""
+        with psycopg.connect(self.url) as migration:
+            migration.execute(f"lock table {table}")
+            yield
+
 
 @contextmanager
 def serving(program: str, *arguments: str) -> Iterator[Server]:

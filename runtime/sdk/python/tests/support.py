@@ -1,7 +1,10 @@
 """The events that the tests share, and their ways to wait."""
 
 import asyncio
-from collections.abc import Callable
+import os
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import aiohttp
@@ -37,3 +40,24 @@ async def operate(node: TestNode, method: str, path: str, body: object = None) -
     async with aiohttp.request(method, node.url + path, json=body) as response:
         assert response.ok, await response.text()
         return await response.json()
+
+
+async def until_ready(node: TestNode) -> None:
+    """Waits for the services of another process."""
+    async with asyncio.timeout(60):
+        while not any(it["state"] == "ready" for it in await operate(node, "GET", "/v1/instances")):
+            await asyncio.sleep(0.05)
+
+
+@asynccontextmanager
+async def python(*arguments: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *arguments, stdout=asyncio.subprocess.PIPE, env=os.environ | variables
+    )
+    try:
+        async with asyncio.timeout(120):
+            yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()

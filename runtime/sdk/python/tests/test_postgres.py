@@ -277,6 +277,28 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
     assert server.effects() == dict.fromkeys(sources, notes)
 
 
+async def test_a_statement_behind_a_migration_ends_soon_after_its_handler(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    """PostgreSQL does not notice the cut connection, so each attempt would cost it a backend."""
+
+    async def patient(job: Job, cx: tidings.Cx) -> None:
+        await note(cx, "behind the lock")
+
+    server.run("alter role service set statement_timeout = '10min'")
+    server.run("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'service'")
+    try:
+        node = await tidings_node(*services_of(sources, patient, timeout=0.5), outbox=server.url)
+        with server.locking("effects"):
+            await node.publish(Job())
+            await node.advance(minutes=1)
+            for group in sources:
+                assert "timeout of 0.5 s" in (await node.dead_letters(group))[0].error
+            await until(lambda: server.n_waiting() == 0, pause=0.1)
+    finally:
+        server.run("alter role service reset statement_timeout")
+
+
 async def test_outages_make_no_dead_letters_and_name_their_causes(
     server: Server, sources: Sources, tidings_node: StartNode
 ) -> None:

@@ -3,16 +3,13 @@
 import asyncio
 import re
 import socket
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from runpy import run_path
 
 import aiohttp
 import pytest
 import uvicorn
-from support import until
+from support import python, until
 
 from tidings.testing import StartNode
 
@@ -40,20 +37,6 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).write_text(code)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
-
-
-@asynccontextmanager
-async def python(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, *arguments, stdout=asyncio.subprocess.PIPE
-    )
-    try:
-        async with asyncio.timeout(60):
-            yield process
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
 
 
 async def test_the_mailer_writes_its_journal_and_stops_at_sigterm(

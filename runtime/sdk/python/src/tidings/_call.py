@@ -2,15 +2,18 @@
 
 import inspect
 import logging
+import os
 from asyncio import CancelledError, wrap_future
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import lru_cache, partial
+from typing import TypeAlias
 
 from msgspec import Raw
 from msgspec.structs import replace
 
-from . import _tracing
+from . import _django, _tracing
+from ._isolation import isolate
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
 from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
@@ -26,6 +29,8 @@ log = logging.getLogger("tidings")
 
 _RETRY_DELAY_MS_MAX = 24 * 3600 * 1000
 
+_Start: TypeAlias = Callable[[Function, tuple[object, ...]], Awaitable[object]]
+
 
 class Caller:
     """Calls the handlers of one service."""
@@ -35,6 +40,7 @@ class Caller:
         self.threads = HandlerThreads(plan.group, plan.workers)
         self.stragglers = Stragglers()
         self.is_traced = False
+        self._pid = os.getpid()
         self._find = lru_cache(maxsize=4096)(plan.find)
 
     def handler_of(self, delivery: Delivery) -> Handler | None:
@@ -65,16 +71,15 @@ class Caller:
         cx: Cx = Cx(delivery, scope)
         try:
             if delivery.given_up:
-                await self._start(
-                    self.plan.reactions[handler.model], (event, delivery.given_up, cx)
-                )
+                reaction = self.plan.reactions[handler.model]
+                await self._isolate(self._start, reaction, (event, delivery.given_up, cx))
                 return cx._ack
             if state_type := self.plan.state_type:
                 try:
                     before = _load_state(state_type, delivery.state, cx)
                 except UnreadableState as error:
                     return failed(delivery, scope, "unreadable_state", str(error))
-            reply = await self._start_in_hooks(handler.function, (event, cx), cx)
+            reply = await self._isolate(self._start_in_hooks, handler.function, (event, cx))
             if delivery.wants_reply:
                 cx._reply_to(event, reply)
             if state_type and not cx._ack.delete_state:
@@ -95,7 +100,7 @@ class Caller:
         failure = None
         try:
             if items:
-                await self._start_in_hooks(handler.function, (Batch(items),), items[0])
+                await self._isolate(self._start_in_hooks, handler.function, (Batch(items),))
         except (Exception, CancelledError) as error:
             # Only a call with one event shows which event is to blame.
             failure = outcome_of(error, items[0]._delivery, scope, is_final=len(items) == 1)
@@ -112,11 +117,33 @@ class Caller:
 
         return [outcome_of_item(item) if isinstance(item, Item) else item for item in decoded]
 
-    def _start_in_hooks(
-        self, function: Function, offered: tuple[object, ...], cx: Cx
+    async def run_task(self, task: Callable[[], Awaitable[object]]) -> object:
+        """Runs a background task of the service once."""
+        if _django.is_in_use():
+            return await _django.CallThread(self.threads).run(task)
+        return await task()
+
+    def _isolate(
+        self, start: _Start, function: Function, offered: tuple[object, ...]
     ) -> Awaitable[object]:
+        if _django.is_in_use():
+            return isolate(self._call_with_django(start, function, offered), self._pid)
+        return isolate(start(function, offered), self._pid)
+
+    async def _call_with_django(
+        self, start: _Start, function: Function, offered: tuple[object, ...]
+    ) -> object:
+        thread = _django.CallThread(self.threads)
+        try:
+            return await thread.run(partial(start, function, offered))
+        except CancelledError:
+            if thread.loan:
+                self.stragglers.add((cx._delivery for cx in _contexts(offered)), thread.loan)
+            raise
+
+    def _start_in_hooks(self, function: Function, offered: tuple[object, ...]) -> Awaitable[object]:
         if self.plan.hooks or self.is_traced:
-            return self._call_in_hooks(function, offered, cx)
+            return self._call_in_hooks(function, offered, _contexts(offered)[0])
         return self._start(function, offered)
 
     async def _call_in_hooks(
@@ -142,15 +169,20 @@ class Caller:
         return started
 
     async def _call_in_thread(self, function: Function, offered: tuple[object, ...]) -> object:
-        running = self.threads.call(function.call, *offered[function.taken])
+        threads = _django.current_thread.get() or self.threads
+        running = threads.call(function.call, *offered[function.taken])
         try:
             result = await wrap_future(running)
         except CancelledError:
-            values = offered[0] if isinstance(offered[0], Batch) else offered
-            self.stragglers.add((cx._delivery for cx in values if isinstance(cx, Cx)), running)
+            self.stragglers.add((cx._delivery for cx in _contexts(offered)), running)
             raise
         # A decorator can hide an `async def` behind a plain function.
         return await result if inspect.isawaitable(result) else result
+
+
+def _contexts(offered: tuple[object, ...]) -> list[Cx]:
+    values = offered[0] if isinstance(offered[0], Batch) else offered
+    return [value for value in values if isinstance(value, Cx)]
 
 
 def released(delivery: Delivery) -> Outcome:

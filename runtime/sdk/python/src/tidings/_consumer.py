@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from time import monotonic
 
 import msgspec
@@ -101,7 +102,8 @@ class Consumer:
             await self._open_resources(stack)
             self.obstacle = "no node has answered"
             for function, restart in plan.tasks:
-                supervised = self._supervisor.run(f"task {name_of(function)}", function, restart)
+                start = partial(self._caller.run_task, function)
+                supervised = self._supervisor.run(f"task {name_of(function)}", start, restart)
                 self._children.append(asyncio.create_task(supervised))
             self._children.append(asyncio.create_task(self._poll()))
             for child in self._children:

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Sequence
 from time import monotonic
 
+from ._async_io import AsyncTransport
 from ._lease import Lease
 from ._process import REPORTS_MAX
-from ._transport import Transport
 from .settings import Nodes
 
 _INTERVAL = 1.0
@@ -15,7 +15,7 @@ _TICK = 0.2
 
 async def send_heartbeats(nodes: Nodes, leases_of_services: Sequence[set[Lease]]) -> None:
     """Runs in the background loop until it is cancelled. The services change their sets."""
-    transport = Transport(nodes)
+    transport = AsyncTransport(nodes)
     slots = asyncio.Semaphore(REPORTS_MAX)
     beating: dict[Lease, asyncio.Task[None]] = {}
 

@@ -119,7 +119,8 @@ class Run:
     def _start_next(self, last_start: float) -> tuple[Handler | None, list[Delivery]] | None:
         with self._lock:
             now, unstarted = monotonic(), self._unstarted
-            if not unstarted or now > last_start:
+            # If a handler has cancelled this task, the next handler would get that cancellation.
+            if not unstarted or now > last_start or self.task.cancelling():
                 return None
             deliveries = [unstarted.popleft()]
             handler = self._lease.caller.handler_of(deliveries[0])

@@ -1,6 +1,8 @@
 """Registers the JSON Schemas of event types."""
 
 import asyncio
+import threading
+from abc import ABC, abstractmethod
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -9,8 +11,9 @@ from urllib.parse import quote
 import msgspec
 from pydantic.json_schema import JsonSchemaMode
 
+from ._blocking_io import complete
 from ._json_schema import schema_of
-from ._transport import Transport, warn_once
+from ._transport import Transport, no_slot, warn_once
 from ._wire import Response
 from .errors import Refused, Unavailable
 from .event import Event, declaration_of
@@ -20,53 +23,36 @@ _OFFER_WAIT = 1.0
 _OFFER_TIMEOUT = 15.0
 
 
-class Schemas:
+class Schemas(ABC):
     """A refused schema is only logged, because events flow without it. `Unavailable` is raised."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._published: dict[type[Event], asyncio.Task[None]] = {}
-        # Each registration for the outbox, with the time until which it is waited for.
-        self._offered: dict[type[Event], tuple[asyncio.Task[None], float]] = {}
+        self._published: set[type[Event]] = set()
 
     async def register_publisher(self, model: type[Event], deadline: float) -> None:
-        """Registers each type once. Concurrent callers share one request."""
-        task = self._published.get(model)
-        if task is None or (task.done() and (task.cancelled() or task.exception())):
-            put = self._put(model, declaration_of(model).topic, "serialization", "", deadline)
-            task = self._published[model] = asyncio.create_task(put)
-        await asyncio.shield(task)
+        """Registers each type once."""
+        if model not in self._published:
+            await self._put(model, declaration_of(model).topic, "serialization", "", deadline)
+            self._published.add(model)
 
+    @abstractmethod
     async def offer(self, *models: type) -> None:
         """Registers types for the outbox. If no node answers, that goes on in the background."""
-        for model in models:
-            if not issubclass(model, Event):
-                continue
-            if model not in self._offered:
-                task = asyncio.create_task(self._put_until_answered(model))
-                self._offered[model] = task, monotonic() + _OFFER_WAIT
-            task, deadline = self._offered[model]
-            if not task.done() and monotonic() < deadline:
-                await asyncio.wait([task], timeout=deadline - monotonic())
 
     async def register_consumer(
         self, model: type[Event], topic: str, group: str, deadline: float
     ) -> None:
         await self._put(model, topic, "validation", f"?group={group}", deadline)
 
+    @abstractmethod
     def cancel(self) -> None:
-        for task in self._published.values():
-            task.cancel()
-        while self._offered:
-            _, (task, _) = self._offered.popitem()
-            task.cancel()
+        """Ends the work in the background."""
 
-    async def _put_until_answered(self, model: type[Event]) -> None:
-        topic = declaration_of(model).topic
-        while True:
-            with suppress(Unavailable):
-                deadline = monotonic() + _OFFER_TIMEOUT
-                return await self._put(model, topic, "serialization", "", deadline)
+    async def _try_to_register(self, model: type[Event], timeout: float) -> bool:
+        with suppress(Unavailable):
+            await self.register_publisher(model, monotonic() + timeout)
+        return model in self._published
 
     async def _put(
         self, model: type[Event], topic: str, mode: JsonSchemaMode, query: str, deadline: float
@@ -86,3 +72,77 @@ class Schemas:
         # Otherwise the schemas of earlier versions would refuse the events of this version.
         with suppress(Refused):
             await put(b"true")
+
+
+class AsyncSchemas(Schemas):
+    """The callers in one event loop share one request for each type."""
+
+    def __init__(self, transport: Transport) -> None:
+        super().__init__(transport)
+        self._requests: dict[type[Event], asyncio.Task[None]] = {}
+        # Each registration for the outbox, with the time until which it is waited for.
+        self._offered: dict[type[Event], tuple[asyncio.Task[None], float]] = {}
+
+    async def register_publisher(self, model: type[Event], deadline: float) -> None:
+        if model in self._published:
+            return
+        task = self._requests.get(model)
+        if task is None or not _is_running_here(task):
+            task = asyncio.create_task(super().register_publisher(model, deadline))
+            self._requests[model] = task
+            return await asyncio.shield(task)
+        try:
+            # The request may have a later deadline. If it fails, it gets a moment to say why.
+            async with asyncio.timeout(deadline - monotonic() + 0.1):
+                await asyncio.shield(task)
+        except TimeoutError:
+            raise no_slot() from None
+
+    async def offer(self, *models: type) -> None:
+        for model in models:
+            if not issubclass(model, Event) or model in self._published:
+                continue
+            task, deadline = self._offered.get(model, (None, monotonic() + _OFFER_WAIT))
+            if task is None or not _is_running_here(task):
+                task = asyncio.create_task(self._register_until_answered(model))
+                self._offered[model] = task, deadline
+            if monotonic() < deadline:
+                await asyncio.wait([task], timeout=deadline - monotonic())
+
+    def cancel(self) -> None:
+        for task in [*self._requests.values(), *(task for task, _ in self._offered.values())]:
+            if _is_running_here(task):
+                task.cancel()
+
+    async def _register_until_answered(self, model: type[Event]) -> None:
+        while not await self._try_to_register(model, _OFFER_TIMEOUT):
+            pass
+
+
+class BlockingSchemas(Schemas):
+    """It starts a thread only while no node answers."""
+
+    def __init__(self, transport: Transport) -> None:
+        super().__init__(transport)
+        self._offered: set[type[Event]] = set()
+        self._is_cancelled = False
+
+    async def offer(self, *models: type) -> None:
+        for model in models:
+            if not issubclass(model, Event) or model in self._offered:
+                continue
+            if not await self._try_to_register(model, _OFFER_WAIT) and model not in self._offered:
+                register = partial(self._register_until_answered, model)
+                threading.Thread(target=register, name="tidings-schemas", daemon=True).start()
+            self._offered.add(model)
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+
+    def _register_until_answered(self, model: type[Event]) -> None:
+        while not (self._is_cancelled or complete(self._try_to_register(model, _OFFER_TIMEOUT))):
+            pass
+
+
+def _is_running_here(task: asyncio.Task[None]) -> bool:
+    return not task.done() and task.get_loop() is asyncio.get_running_loop()

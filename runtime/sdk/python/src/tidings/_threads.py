@@ -3,20 +3,32 @@
 import asyncio
 import contextvars
 import os
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from functools import cache, partial
 from queue import SimpleQueue
 
+from ._isolation import aborted, end_if_forked
 from .errors import ServiceError
 
 # Python cannot end a thread, so a call that has timed out keeps its thread until it returns.
 _ABANDONED_MAX = 256
 
 
+def require_real_threads() -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey and monkey.is_module_patched("threading"):
+        raise ServiceError(
+            "gevent has replaced the threads of this process, so a service could not send its "
+            "heartbeats; run services in a process of their own, and use tidings.Client here"
+        )
+
+
 def background_loop() -> asyncio.AbstractEventLoop:
-    """The event loop of heartbeats and blocking clients. A forked process gets its own."""
+    """The event loop of the heartbeats. A forked process gets its own."""
     return _loop_of(os.getpid())
 
 
@@ -27,41 +39,72 @@ def _loop_of(_pid: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A function that another thread calls."""
+
+    function: Callable[[], object]
+    result: Future[object] = field(default_factory=Future)
+
+    def run(self, on_return: Callable[[], None]) -> None:
+        """Calls `on_return` before the caller learns of the result."""
+        if not self.result.set_running_or_notify_cancel():
+            return on_return()
+        pid = os.getpid()
+        try:
+            value = self.function()
+        except BaseException as error:
+            end_if_forked(pid, error)
+            on_return()
+            self.result.set_exception(_portable(error))
+        else:
+            end_if_forked(pid)
+            on_return()
+            self.result.set_result(value)
+
+
+def _portable(error: BaseException) -> Exception:
+    """Other exceptions have a meaning of their own for a future or a coroutine."""
+    if isinstance(error, StopIteration):
+        return RuntimeError("the handler has raised StopIteration")
+    return error if isinstance(error, Exception) else aborted(error)
+
+
 class HandlerThreads:
     """Runs `def` handlers. A `ThreadPoolExecutor` would wait for a hung handler at the exit."""
 
     def __init__(self, group: str, n_workers: int) -> None:
         self._group = group
+        self._lock = threading.Lock()
         self._n_threads = 0
         self._n_threads_max = n_workers + _ABANDONED_MAX
+        self._is_closed = False
         self._idle = threading.Semaphore(0)
-        self._calls: SimpleQueue[tuple[Callable[[], object], Future[object]] | None] = SimpleQueue()
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
 
     def call(self, function: Callable[..., object], *arguments: object) -> Future[object]:
-        if not self._idle.acquire(blocking=False):
-            if self._n_threads == self._n_threads_max:
-                raise ServiceError(
-                    f"handlers that do not return hold all {self._n_threads} threads"
-                )
-            threading.Thread(target=self._work, name=f"tidings-{self._group}", daemon=True).start()
-            self._n_threads += 1
-        result: Future[object] = Future()
-        self._calls.put((partial(contextvars.copy_context().run, function, *arguments), result))
-        return result
+        job = Job(partial(contextvars.copy_context().run, function, *arguments))
+        with self._lock:
+            if self._is_closed:
+                raise ServiceError(f"{self._group} has stopped, and so have its threads")
+            if not self._idle.acquire(blocking=False):
+                self._start_thread()
+            self._jobs.put(job)
+        return job.result
 
     def close(self) -> None:
-        for _ in range(self._n_threads):
-            self._calls.put(None)
+        with self._lock:
+            self._is_closed = True
+            for _ in range(self._n_threads):
+                self._jobs.put(None)
+
+    def _start_thread(self) -> None:
+        if self._n_threads == self._n_threads_max:
+            raise ServiceError(f"handlers that do not return hold all {self._n_threads} threads")
+        threading.Thread(target=self._work, name=f"tidings-{self._group}", daemon=True).start()
+        self._n_threads += 1
 
     def _work(self) -> None:
-        while call := self._calls.get():
-            function, result = call
-            if result.set_running_or_notify_cancel():
-                try:
-                    result.set_result(function())
-                except StopIteration:
-                    # A future of asyncio cannot carry this exception.
-                    result.set_exception(RuntimeError("the handler has raised StopIteration"))
-                except BaseException as error:
-                    result.set_exception(error)
-            self._idle.release()
+        while job := self._jobs.get():
+            # If the next call found no idle thread, it would start one that may open a connection.
+            job.run(on_return=self._idle.release)

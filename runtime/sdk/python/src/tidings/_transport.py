@@ -1,15 +1,14 @@
 """Sends a request to one node after the other, until one answers or the deadline has passed."""
 
-import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import lru_cache
 from time import monotonic
-from typing import TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
-import aiohttp
 import msgspec
 
 from ._wire import Problem, Response
@@ -27,17 +26,45 @@ _PAUSE_FIRST = 0.05
 _PAUSE_MAX = 1.0
 
 
-class Transport:
-    """The connections of one event loop. Each request must be safe to repeat."""
+class RawResponse(NamedTuple):
+    status: int
+    content: bytes
+
+
+class NotSent(Exception):
+    """There was no connection, so the node has not seen the request."""
+
+
+class Slots(Protocol):
+    """Limits the number of concurrent requests."""
+
+    def hold(self, deadline: float) -> AbstractAsyncContextManager[None]:
+        """Waits for a slot, and raises `Unavailable` at the deadline."""
+
+
+class Transport(ABC):
+    """Each request must be safe to repeat.
+
+    Code that both clients share must wait only through these methods, and never through `asyncio`.
+    """
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
-        self._session: aiohttp.ClientSession | None = None
 
-    async def close(self) -> None:
-        session, self._session = self._session, None
-        if session:
-            await session.close()
+    @abstractmethod
+    async def close(self) -> None: ...
+
+    @abstractmethod
+    def slots(self, n_slots: int) -> Slots: ...
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    async def _exchange(
+        self, method: str, url: str, body: bytes | None, headers: Mapping[str, str], limit: float
+    ) -> RawResponse:
+        """Raises `NotSent`, `TimeoutError` after `limit` seconds, or another `OSError`."""
 
     async def request(
         self,
@@ -57,11 +84,15 @@ class Transport:
             node, n_rounds = self.nodes.current, n_failures // n_nodes
             url = node + (path if isinstance(path, str) else path())
             limit = min(time_left, wait + PATIENCE * (1 + n_rounds))
-            status, answer = await self._attempt(method, url, body, headers, expected, limit)
+            own_headers = self.nodes.headers()
+            all_headers = {**own_headers, **(headers or {})}
+            status, answer = await self._attempt(method, url, body, all_headers, expected, limit)
             if not isinstance(answer, Problem):
                 for warning in answer.warnings:
                     warn_once(warning)
                 return answer
+            if status == 401 and self.nodes.headers(max_age=0) != own_headers:
+                continue
             if status < 500 and answer.retry in ("never", "after_refresh"):
                 raise _refusal(status, answer)
             log.debug("%s %s has failed: %s", method, url, answer.detail)
@@ -71,7 +102,7 @@ class Transport:
             if status != 429:
                 self.nodes.leave(node)
             if status == 429 or n_failures % n_nodes == 0:
-                await asyncio.sleep(min(_pause(n_rounds, answer), deadline - monotonic()))
+                await self.sleep(min(_pause(n_rounds, answer), deadline - monotonic()))
         effect = "may have been carried out" if is_outcome_unknown else "was not carried out"
         raise Unavailable(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
 
@@ -80,61 +111,30 @@ class Transport:
         method: str,
         url: str,
         body: bytes | None,
-        headers: Mapping[str, str] | None,
+        headers: Mapping[str, str],
         expected: type[Body],
         limit: float,
     ) -> tuple[int, Body | Problem]:
-        session = self._session or self._open()
         try:
-            async with (
-                _fair_timeout(limit),
-                session.request(
-                    method, url, data=body, headers=headers, allow_redirects=False
-                ) as response,
-            ):
-                status, content = response.status, await response.read()
+            status, content = await self._exchange(method, url, body, headers, limit)
             if status < 300:
                 return status, msgspec.json.decode(content, type=expected)
             return status, _problem(status, content)
-        except aiohttp.ClientConnectorError as error:
+        except NotSent as error:
             return 0, Problem("", str(error), "same")
         except TimeoutError:
             return 0, Problem("", f"no answer within {limit:.1f} s", "unknown")
-        except (aiohttp.ClientError, OSError, msgspec.DecodeError) as error:
+        except (OSError, msgspec.DecodeError) as error:
             return 0, Problem("", describe(error), "unknown")
 
-    def _open(self) -> aiohttp.ClientSession:
-        self._session = aiohttp.ClientSession(
-            # The callers limit their requests, so that time in a queue is not blamed on a node.
-            connector=aiohttp.TCPConnector(limit=0, ssl=self.nodes.tls or True),
-            headers={"content-type": "application/json", **self.nodes.headers},
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(),
-        )
-        return self._session
+
+def no_slot() -> Unavailable:
+    return Unavailable("nothing was sent, because earlier requests still wait", False)
 
 
 @lru_cache(maxsize=256)
 def warn_once(warning: str) -> None:
     log.warning("%s", warning)
-
-
-@asynccontextmanager
-async def _fair_timeout(limit: float) -> AsyncIterator[None]:
-    """If the timer fires late, the event loop was blocked, and gets time to read the answer."""
-    loop = asyncio.get_running_loop()
-    due = loop.time() + limit
-
-    def expire() -> None:
-        lateness = loop.time() - due
-        timeout.reschedule(loop.time() + min(lateness, PATIENCE))
-
-    async with asyncio.timeout(None) as timeout:
-        timer = loop.call_at(due, expire)
-        try:
-            yield
-        finally:
-            timer.cancel()
 
 
 def _pause(n_rounds: int, problem: Problem) -> float:

@@ -1,16 +1,15 @@
 """The blocking client, for scripts, Django and `def` handlers."""
 
-import asyncio
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from concurrent.futures import wait
 from datetime import datetime
 from functools import partial
-from typing import Any, Self, TypeAlias, TypeVar, Unpack, overload
+from typing import Any, Self, TypeVar, Unpack, overload
 
+from ._blocking_io import BlockingTransport, complete
 from ._postgres.outbox import Publication
-from ._threads import background_loop
+from ._schemas import BlockingSchemas
 from .client import AsyncClient, Group, Published, Scheduled
 from .duration import Duration
 from .event import Event, RawEvent, Reply, Request
@@ -19,7 +18,13 @@ from .settings import Settings
 from .state import State
 
 _Result = TypeVar("_Result")
-_ClientsByProcess: TypeAlias = dict[int, tuple[AsyncClient, asyncio.AbstractEventLoop]]
+
+
+class _Requests(AsyncClient):
+    """The logic of `AsyncClient`, with parts that block instead of suspending."""
+
+    _transport_type = BlockingTransport
+    _schemas_type = BlockingSchemas
 
 
 class Client:
@@ -29,13 +34,14 @@ class Client:
         client = tidings.Client()
         client.publish(OrderPaid(order_id="7", cents=1200))
 
-    Threads can share one client, and it keeps working in a forked process.
+    Each call runs in the thread of its caller, without an event loop. Threads and the greenlets of
+    gevent can share one client, and it keeps working in a forked process.
     """
 
     def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
-        self._connect = partial(AsyncClient, timeout=timeout, **settings)
-        # A forked process must neither use nor close the connections of its parent.
-        self._clients: _ClientsByProcess = {}
+        self._connect = partial(_Requests, timeout=timeout, **settings)
+        # A forked process must use neither the connections nor the locks of its parent.
+        self._clients: dict[int, _Requests] = {}
         weakref.finalize(self, _close, self._clients)
 
     def __enter__(self) -> Self:
@@ -91,9 +97,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
     ) -> list[Published]:
         """Publishes all events or none; see `AsyncClient.publish_all`."""
-        # A lazy iterable, such as a query of Django, must run in the caller's thread.
-        listed = list(events)
-        return self._call(lambda client: client.publish_all(listed, ids=ids, headers=headers))
+        return self._call(lambda client: client.publish_all(events, ids=ids, headers=headers))
 
     def schedule(
         self,
@@ -134,18 +138,10 @@ class Client:
 
     def _call(self, method: Callable[[AsyncClient], Coroutine[Any, Any, _Result]]) -> _Result:
         pid = os.getpid()
-        client, loop = self._clients.get(pid) or self._clients.setdefault(
-            pid, (self._connect(), background_loop())
-        )
-        result = asyncio.run_coroutine_threadsafe(method(client), loop)
-        try:
-            return result.result()
-        finally:
-            result.cancel()
+        client = self._clients.get(pid) or self._clients.setdefault(pid, self._connect())
+        return complete(method(client))
 
 
-def _close(clients: _ClientsByProcess) -> None:
+def _close(clients: dict[int, _Requests]) -> None:
     if own := clients.pop(os.getpid(), None):
-        client, loop = own
-        # The garbage collector can call this in the thread of that loop, so the wait needs an end.
-        wait([asyncio.run_coroutine_threadsafe(client.close(), loop)], timeout=0.25)
+        complete(own.close())

@@ -1,6 +1,5 @@
 """The client for `asyncio`, which publishes events, asks for replies and reads state."""
 
-import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,9 +13,10 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from . import _tracing, _wire
+from ._async_io import AsyncTransport
 from ._postgres.outbox import Publication
-from ._schemas import Schemas
-from ._transport import Body, Transport
+from ._schemas import AsyncSchemas, Schemas
+from ._transport import Body, Slots, Transport
 from .duration import Duration, millis, seconds
 from .errors import AskError, AskTimeout, DeadLettered, NoReply, Refused, Unavailable
 from .event import Event, RawEvent, Reply, Request, encode, new_id, reply_adapter
@@ -67,7 +67,7 @@ class Group(Protocol[State]):
 
 
 class AsyncClient:
-    """Publishes events, asks for replies and reads state, in one event loop.
+    """Publishes events, asks for replies and reads state.
 
     Example:
         async with tidings.AsyncClient() as client:
@@ -76,15 +76,21 @@ class AsyncClient:
     A failed request is repeated at the next node until `timeout` has passed, and then raises
     `Unavailable`. Each event gets an id first, so it is stored once. A request that can never
     succeed raises `Refused`. The other arguments are the `Settings`.
+
+    Each event loop that uses the client gets its own connections, which close when that loop ends.
     """
+
+    # `Client` runs the same methods with parts that block, so they must not use `asyncio`.
+    _transport_type: Callable[[Nodes], Transport] = AsyncTransport
+    _schemas_type: Callable[[Transport], Schemas] = AsyncSchemas
 
     def __init__(self, *, timeout: Duration = 15, **settings: Unpack[Settings]) -> None:
         self._timeout = seconds(timeout)
-        self._transport = Transport(Nodes(**settings))
-        self._schemas = Schemas(self._transport)
-        self._requests = asyncio.Semaphore(_REQUESTS_MAX)
+        self._transport = self._transport_type(Nodes(**settings))
+        self._schemas = self._schemas_type(self._transport)
+        self._requests = self._transport.slots(_REQUESTS_MAX)
         # Waiting callers must not hold up the handlers for which they wait.
-        self._asks = asyncio.Semaphore(_ASKS_MAX)
+        self._asks = self._transport.slots(_ASKS_MAX)
 
     async def __aenter__(self) -> Self:
         return self
@@ -283,25 +289,16 @@ class AsyncClient:
 
     @asynccontextmanager
     async def _admit(
-        self, events: Sequence[Event | RawEvent], slots: asyncio.Semaphore, deadline: float
+        self, events: Sequence[Event | RawEvent], slots: Slots, deadline: float
     ) -> AsyncIterator[None]:
         """Registers the schemas of the events, and holds one of the slots."""
         try:
-            # A failed registration gets a moment to tell its own reason.
-            async with asyncio.timeout(deadline - time.monotonic() + 0.1):
-                for model in {type(event) for event in events if isinstance(event, Event)}:
-                    await self._schemas.register_publisher(model, deadline)
-                await slots.acquire()
-        except TimeoutError:
-            raise Unavailable(
-                "nothing was sent, because earlier requests still wait", False
-            ) from None
+            for model in {type(event) for event in events if isinstance(event, Event)}:
+                await self._schemas.register_publisher(model, deadline)
         except Unavailable as error:
             raise Unavailable(f"no event was sent; for its schema, {error}", False) from None
-        try:
+        async with slots.hold(deadline):
             yield
-        finally:
-            slots.release()
 
     async def _post(
         self,

@@ -6,8 +6,14 @@ import os
 import secrets
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from time import monotonic
 from typing import Protocol, Self, Unpack
 
@@ -15,9 +21,11 @@ import msgspec
 
 from ._consumer import Consumer
 from ._heartbeats import send_heartbeats
+from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
-from ._threads import background_loop
+from ._stop import on_stop
+from ._threads import background_loop, require_real_threads
 from ._wire import Response
 from .blocking import Client
 from .client import AsyncClient
@@ -33,7 +41,8 @@ log = logging.getLogger("tidings")
 _ANNOUNCE_TIMEOUT = 1.5
 # A web server starts after so many seconds even if the cluster is down.
 _LIFESPAN_WAIT = 5.0
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+# Beyond the drain timeout, an exit waits so many seconds for services in another thread.
+_EXIT_MARGIN = 10.0
 
 
 class InstanceSettings(Settings, total=False):
@@ -86,6 +95,7 @@ class Instance:
         self._consumers: list[Consumer] = []
 
     async def __aenter__(self) -> Self:
+        require_real_threads()
         for service in self._services:
             if service._consumer:
                 raise ServiceError(f"{service._plan.group} is running already in this process")
@@ -155,6 +165,10 @@ class Instance:
         return Process(identity, client, blocking_client, journal, self._repeats_every_event)
 
     async def _drain(self) -> None:
+        if await is_exiting_abruptly():
+            # After an orderly stop, an event that has caused the exit would come again for ever.
+            log.error("a task has ended the process, which counts as a crash")
+            return
         deadline = monotonic() + self._drain_timeout
         for consumer in self._consumers:
             consumer.stop_taking_events()
@@ -172,32 +186,49 @@ class Instance:
 def run(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
     """Runs services as the main program, until SIGTERM or Ctrl-C.
 
-    Running handlers then finish, and a second signal ends the process at once. Unless the program
-    has configured `logging`, lines from `INFO` on go to standard error.
+    Running handlers then finish, and a second signal ends the process at once. In a daemon thread,
+    as under the reloader of Django, the services stop in the same way when the program exits.
+    Unless the program has configured `logging`, lines from `INFO` on go to standard error.
 
     Raises `PlanError` if a plan is refused, and `ServiceError` if a service escalates.
     """
-    handler = logging.StreamHandler()
+    with _default_logging():
+        asyncio.run(serve(*services, **settings))
+
+
+@contextmanager
+def _default_logging() -> Iterator[None]:
+    if log.hasHandlers():
+        yield
+        return
+    handler, root = logging.StreamHandler(), logging.getLogger()
     handler.addFilter(add_event_fields)
     line = "%(asctime)s %(levelname)s %(name)s%(tidings)s: %(message)s"
-    logging.basicConfig(level=logging.INFO, format=line, handlers=[handler])
-    asyncio.run(serve(*services, **settings))
+    handler.setFormatter(logging.Formatter(line))
+    has_default_level = root.level == logging.WARNING
+    root.addHandler(handler)
+    if has_default_level:
+        root.setLevel(logging.INFO)
+    try:
+        yield
+    finally:
+        root.removeHandler(handler)
+        if has_default_level and root.level == logging.INFO:
+            root.setLevel(logging.WARNING)
 
 
 async def serve(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
-    """Does the same as `run` in the event loop of the main thread, and leaves `logging` alone."""
+    """Does the same as `run` in the running event loop, and leaves `logging` alone."""
     instance, loop = Instance(*services, **settings), asyncio.get_running_loop()
     stopping = asyncio.Event()
 
-    # Unlike a handler of the event loop, this also runs while that loop is blocked.
-    def on_signal(*_: object) -> None:
-        for number in _STOP_SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
-        loop.call_soon_threadsafe(stopping.set)
+    def stop() -> None:
+        # The loop of another thread may have been closed a moment ago.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(stopping.set)
 
     async with AsyncExitStack() as stack:
-        for number in _STOP_SIGNALS:
-            stack.callback(signal.signal, number, signal.signal(number, on_signal))
+        stack.enter_context(on_stop(stop, instance._drain_timeout + _EXIT_MARGIN))
         await stack.enter_async_context(instance)
         failure = asyncio.create_task(instance.wait_for_failure())
         failure.add_done_callback(lambda _: stopping.set())

@@ -142,7 +142,8 @@ class Service(Generic[State]):
                 cx.emit(StockTaken(order_id=event.order_id))
 
         A return acknowledges the event, and the value is the reply for `ask`. An exception
-        retries the event, unless it is `Fatal` or `Skip`. Events come at least once.
+        retries the event, unless it is `Fatal` or `Skip`, and so does `sys.exit`. Events come at
+        least once. Each call has its own context variables.
 
         The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
         runs in a thread. `topic` replaces the topic of the type, and can be a pattern.

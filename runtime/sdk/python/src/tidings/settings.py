@@ -1,19 +1,27 @@
 """Where the nodes are, and how this program introduces itself to them."""
 
+import logging
 import os
 import random
 import re
 import ssl
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.metadata import version
 from pathlib import Path
-from typing import TypedDict, Unpack
+from time import monotonic
+from typing import Generic, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
+
+log = logging.getLogger("tidings")
 
 VERSION = version("tidings")
 
 _SERVER_DEFAULT = "http://127.0.0.1:7270"
+# A file with a secret or with authorities is read again after so many seconds.
+_REREAD_AFTER = 1.0
+
+_Value = TypeVar("_Value")
 
 
 class Settings(TypedDict, total=False):
@@ -27,6 +35,8 @@ class Settings(TypedDict, total=False):
         ca_file: The authorities for HTTPS in a PEM file. The default is
             `TIDINGS_CLIENT__CA_FILE`, or else the authorities of the system.
         program: The name that operators see. The default is the name of the main script.
+
+    Both files may be replaced while the program runs.
     """
 
     server: str | Sequence[str]
@@ -46,16 +56,58 @@ class Nodes:
         self.current = random.choice(self.urls)
         self.program = settings.get("program") or program_name()
         product = re.sub(r"[^A-Za-z0-9._-]", "-", self.program)[:64]
-        self.headers = {"user-agent": f"{product} tidings-python/{VERSION}"}
-        if token := settings["token"] if "token" in settings else _token_of_environment():
-            self.headers["authorization"] = f"Bearer {token.strip()}"
+        self._user_agent = f"{product} tidings-python/{VERSION}"
+        self._token = settings.get("token", _token_of_environment())
+        token_file = os.getenv("TIDINGS_CREDENTIAL_FILE") if self._token is None else None
+        self._token_file = _RotatedFile(token_file, Path.read_text) if token_file else None
         ca_file = settings.get("ca_file", os.getenv("TIDINGS_CLIENT__CA_FILE"))
-        self.tls = ssl.create_default_context(cafile=ca_file) if ca_file else None
+        self._ca_file = _RotatedFile(ca_file, _load_authorities) if ca_file else None
+
+    def headers(self, max_age: float = _REREAD_AFTER) -> dict[str, str]:
+        """The headers of each request, with a secret that was read at most `max_age` ago."""
+        headers = {"content-type": "application/json", "user-agent": self._user_agent}
+        if token := self._token_file.value(max_age) if self._token_file else self._token:
+            headers["authorization"] = f"Bearer {token.strip()}"
+        return headers
+
+    def tls(self) -> ssl.SSLContext | None:
+        """`None` stands for the authorities of the system."""
+        return self._ca_file.value(_REREAD_AFTER) if self._ca_file else None
 
     def leave(self, url: str) -> None:
         """Moves on to the next node, unless another request has done that already."""
         if self.current == url:
             self.current = self.urls[(self.urls.index(url) + 1) % len(self.urls)]
+
+
+class _RotatedFile(Generic[_Value]):
+    """The value of a file that may be replaced. An empty or broken file keeps the last value."""
+
+    def __init__(self, path: str | Path, load: Callable[[Path], _Value]) -> None:
+        self._path = Path(path).absolute()
+        self._load = load
+        self._content = self._path.read_bytes()
+        self._value = load(self._path)
+        self._read_at = monotonic()
+        self._is_broken = False
+
+    def value(self, max_age: float) -> _Value:
+        if monotonic() - self._read_at >= max_age:
+            self._read_at = monotonic()
+            self._reread()
+        return self._value
+
+    def _reread(self) -> None:
+        try:
+            content = self._path.read_bytes()
+            if content.strip() and content != self._content:
+                self._value = self._load(self._path)
+                self._content = content
+            self._is_broken = False
+        except (OSError, ValueError) as error:
+            if not self._is_broken:
+                log.warning("keeping the previous content of %s: %s", self._path, error)
+            self._is_broken = True
 
 
 def program_name() -> str:
@@ -76,7 +128,8 @@ def _parse_urls(server: str | Sequence[str]) -> list[str]:
 
 
 def _token_of_environment() -> str | None:
-    if token := os.getenv("TIDINGS_CLIENT__TOKEN") or os.getenv("TIDINGS_CREDENTIAL"):
-        return token
-    file = os.getenv("TIDINGS_CREDENTIAL_FILE")
-    return Path(file).read_text() if file else None
+    return os.getenv("TIDINGS_CLIENT__TOKEN") or os.getenv("TIDINGS_CREDENTIAL") or None
+
+
+def _load_authorities(path: Path) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=path)

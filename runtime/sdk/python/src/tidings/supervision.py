@@ -117,6 +117,8 @@ async def _crash_of(start: Callable[[], Awaitable[object]]) -> BaseException | N
         if is_cancelling():
             raise
         return error
-    except Exception as error:
+    except (SystemExit, KeyboardInterrupt, GeneratorExit):
+        raise
+    except BaseException as error:
         return error
     return None

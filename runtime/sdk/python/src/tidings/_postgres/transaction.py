@@ -8,10 +8,12 @@ from . import outbox, sqlstate
 from .connection import Connection, Rows
 from .emitted import InboxKey
 
-# The timeouts free the locks of a process that hangs. An acknowledged commit must survive a crash.
+# The timeouts free the locks of a process that hangs, and end a statement whose connection was cut.
+# An acknowledged commit must survive a crash.
 _CONFIGURE = """
 select set_config('idle_in_transaction_session_timeout', ms, true),
-    case when current_setting('statement_timeout') = '0'
+    case when current_setting('statement_timeout')::interval
+            not between interval '1ms' and ms::int * interval '1ms'
         then set_config('statement_timeout', ms, true) end,
     case when current_setting('synchronous_commit') = 'off'
         then set_config('synchronous_commit', 'on', true) end
