@@ -13,6 +13,7 @@
 
 mod deployment;
 mod handlers;
+mod hosts;
 mod operations;
 mod shared;
 mod state;
@@ -59,6 +60,10 @@ in_each_language!("acceptance", operations:
 );
 
 mod slow {
+    in_each_language!("slow", hosts:
+        an_exit_in_a_handler_is_charged_to_its_event,
+    );
+
     in_each_language!("slow", operations:
         an_event_that_kills_its_process_becomes_the_only_dead_letter,
         a_round_robin_proxy_repeats_nothing,

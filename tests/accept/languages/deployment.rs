@@ -53,7 +53,6 @@ pub(super) struct Deployment {
     ports: Vec<u16>,
     /// The ports that the program calls, in this order.
     pub(super) program_ports: Vec<u16>,
-    secret: String,
 }
 
 impl Deployment {
@@ -65,13 +64,20 @@ impl Deployment {
         let cluster = Cluster::new(&[RELAXED]);
         cluster.up(&format!("-n {}", nodes.len())).text();
         let created = cluster.run(&format!("credential create cases {PERMISSIONS}"));
-        let secret = created["secret"].as_str().unwrap().to_owned();
         let ports: Vec<_> = nodes.iter().map(|node| cluster.port(node)).collect();
         let program_ports = match language {
             Language::Rust => ports.iter().map(|&port| instances_address(port).port()).collect(),
             Language::Python | Language::TypeScript => ports.clone(),
         };
-        Self { language, cluster, ports, program_ports, secret }
+        let deployment = Self { language, cluster, ports, program_ports };
+        deployment.write_secret(created["secret"].as_str().unwrap());
+        deployment
+    }
+
+    /// Replaces the file with the secret of the program at once, as Kubernetes does.
+    pub(super) fn write_secret(&self, secret: &str) {
+        let folder = &self.cluster.folder;
+        fs::rename(folder.write("secret.new", secret), folder.join("secret")).unwrap();
     }
 
     /// Starts a process for each name, and waits until the cluster lists them as ready.
@@ -87,7 +93,8 @@ impl Deployment {
 
     pub(super) fn spawn(&self, name: &str) -> Process {
         let (folder, mut command) = (&self.cluster.folder, self.program());
-        command.env("TIDINGS_CREDENTIAL", &self.secret).env("TIDINGS_PROGRAM_VERSION", name);
+        command.env("TIDINGS_CREDENTIAL_FILE", folder.join("secret"));
+        command.env("TIDINGS_PROGRAM_VERSION", name);
         command.current_dir(folder.path());
         Process::start(command, folder.join(format!("{name}.log")))
     }

@@ -1,5 +1,6 @@
 // The program of the shared cases in TypeScript; `languages.rs` describes it.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
@@ -75,6 +76,23 @@ const jobs = service("jobs", { propagate: ["tenant"] })
     onDeadLetter: ({ key }, { reason }, cx) => cx.emit(Done, { key, text: reason }),
   })
   .on(Hurried, work, { retry: { attempts: 1 }, timeout: "100ms" });
+
+const Errand = event({ topic: "jobs", type: "errand.v1", key: "key", data: Action });
+const tenant = new AsyncLocalStorage<string>();
+
+async function runErrand({ key, action }: DataOf<typeof Errand>, cx: Cx): Promise<void> {
+  switch (action) {
+    case "set_tenant":
+      note(cx.eventId, `tenant ${tenant.getStore() ?? "none"}`);
+      return tenant.enterWith(key);
+    case "publish":
+      return void (await cx.client.publish(Done, { key, text: "published" }));
+    default:
+      process.exit(0);
+  }
+}
+
+jobs.on(Errand, runErrand, { retry: { first: "10ms", last: "20ms", attempts: 3 } });
 
 const accounts = service("accounts", {
   state: Account,

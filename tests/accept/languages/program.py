@@ -4,6 +4,8 @@ import asyncio
 import json
 import os
 import signal
+import sys
+from contextvars import ContextVar
 from datetime import timedelta
 
 from pydantic import BaseModel
@@ -99,6 +101,26 @@ async def given_up(job: Job, error: tidings.FinalError, cx: Cx) -> None:
 @jobs.on(retry=Retry(attempts=1), timeout=0.1)
 async def hurried(_: Hurried, cx: Cx) -> None:
     await work(cx)
+
+
+class Errand(tidings.Event, topic="jobs", type="errand.v1", key="key"):
+    key: str
+    action: str
+
+
+tenant = ContextVar("tenant", default="none")
+
+
+@jobs.on(retry=Retry(first=0.01, last=0.02, attempts=3))
+async def run_errand(errand: Errand, cx: Cx) -> None:
+    match errand.action:
+        case "set_tenant":
+            note(cx.event_id, f"tenant {tenant.get()}")
+            tenant.set(errand.key)
+        case "publish":
+            await cx.client.publish(Done(key=errand.key, text="published"))
+        case _:
+            sys.exit(0)
 
 
 accounts = Service(

@@ -123,6 +123,7 @@ impl Service for Jobs {
         let retry = Retry::exponential(10.millis()..=20.millis());
         let plan = plan.propagate("tenant");
         let plan = plan.on(Self::job).retry(retry.attempts(3)).on_dead_letter(Self::given_up);
+        let plan = plan.on(Self::errand).retry(retry.attempts(3));
         plan.on(Self::hurried).retry(retry.attempts(1)).timeout(100.millis())
     }
 }
@@ -155,6 +156,34 @@ impl Jobs {
 
     async fn hurried(&mut self, _: Hurried, cx: &mut Cx) -> Handled {
         work(cx).await
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "errand.v1", key = key)]
+struct Errand {
+    key: String,
+    action: String,
+}
+
+tokio::task_local! {
+    static TENANT: String;
+}
+
+impl Jobs {
+    async fn errand(&mut self, Errand { key, action }: Errand, cx: &mut Cx) -> Handled {
+        match action.as_str() {
+            "set_tenant" => {
+                let tenant = TENANT.try_with(String::clone).unwrap_or_else(|_| "none".to_owned());
+                note(cx.event_id(), &format!("tenant {tenant}"));
+                TENANT.scope(key, tokio::task::yield_now()).await;
+            }
+            "publish" => {
+                cx.publisher().publish(&Done { key, text: "published".to_owned() }).await?;
+            }
+            _ => std::process::exit(0),
+        }
+        Ok(())
     }
 }
 
