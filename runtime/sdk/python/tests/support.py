@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -51,13 +52,18 @@ async def until_ready(node: TestNode) -> None:
 
 @asynccontextmanager
 async def python(*arguments: str, **variables: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Runs a program, and afterwards kills it with all its children."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, *arguments, stdout=asyncio.subprocess.PIPE, env=os.environ | variables
+        sys.executable,
+        *arguments,
+        stdout=asyncio.subprocess.PIPE,
+        env=os.environ | variables,
+        process_group=0,
     )
     try:
         async with asyncio.timeout(120):
             yield process
     finally:
         if process.returncode is None:
-            process.kill()
+            os.killpg(process.pid, signal.SIGKILL)
             await process.wait()

@@ -67,6 +67,37 @@ async def test_an_error_says_whether_the_event_may_be_stored(bad_urls: list[str]
             assert len(raised.value.event_ids) == 1
 
 
+async def test_the_blocking_client_fails_over_and_fails_in_the_same_way(
+    node: TestNode, bad_urls: list[str]
+) -> None:
+    event = tidings.RawEvent("jobs", "job.v1", {})
+
+    def publish() -> None:
+        with tidings.Client(server=[*bad_urls, node.url]) as client:
+            assert client.publish(event).offset == 1
+            assert client.publish(event).offset == 2
+        for url in bad_urls:
+            with pytest.raises(tidings.Unavailable, match=url.rstrip("/")) as raised:
+                tidings.Client(server=url, timeout=0.5).publish(event)
+            assert raised.value.is_outcome_unknown == (url != DOWN)
+
+    await node.publish(event)
+    await asyncio.to_thread(publish)
+
+
+async def test_a_connection_that_was_closed_while_idle_leaves_no_doubt_about_an_event() -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"first_offset": 7})
+
+    event = tidings.RawEvent("jobs", "job.v1", {})
+    async with test_utils.RawTestServer(answer) as server:
+        client = tidings.Client(server=str(server.make_url("")), timeout=1)
+        await asyncio.to_thread(client.publish, event)
+    with pytest.raises(tidings.Unavailable) as raised:
+        await asyncio.to_thread(client.publish, event)
+    assert not raised.value.is_outcome_unknown
+
+
 async def test_a_refused_service_says_why_it_is_not_ready(node: TestNode) -> None:
     service = tidings.Service("worker")
 

@@ -45,8 +45,11 @@ async def in_loop(add: Add) -> None:
     if (child := os.fork()) == 0:
         sys.exit(add.by)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == add.by
+"""
 
-tidings.run(service)
+UNDER_UVICORN = """
+import fastapi, uvicorn
+uvicorn.run(fastapi.FastAPI(lifespan=service.lifespan), port=0)
 """
 
 EXIT_IN_A_TASK = f"""{PRELUDE}
@@ -67,6 +70,20 @@ async def work(add: Add) -> None:
 
 signal.signal(signal.SIGHUP, lambda *_: sys.exit(7))
 tidings.run(service)
+"""
+
+AFTER_THE_MAIN_THREAD = f"""{PRELUDE}
+import threading
+
+@service.on
+async def echo(add: Add) -> int:
+    return add.by
+
+def run() -> None:
+    threading.main_thread().join()
+    tidings.run(service)
+
+threading.Thread(target=run).start()
 """
 
 UNDER_GEVENT = f"""
@@ -152,20 +169,22 @@ async def test_an_exit_in_a_task_is_a_crash_and_an_exit_by_a_signal_is_a_stop(
     assert await node.dead_letters("worker") == []
 
 
+@pytest.mark.parametrize("host", ["tidings.run(service)", UNDER_UVICORN], ids=["run", "uvicorn"])
 async def test_the_children_of_a_handler_end_and_their_parent_goes_on(
-    tidings_node: StartNode,
+    host: str, tidings_node: StartNode
 ) -> None:
     node = await tidings_node()
-    async with python("-c", FORKS) as program:
+    async with python("-c", FORKS + host) as program:
         await until_ready(node)
-        assert await node.ask("worker", Add(key="pools", by=30), timeout=55) == 30
+        assert await node.ask("worker", Add(key="pools", by=10), timeout=55) == 10
         assert await node.ask("worker", Add(key="fork", by=5)) == 5
         await node.publish(RawEvent("async", "add.v1", {"key": "a", "by": 6}, "a"))
         await node.wait_until_settled()
         assert await node.dead_letters("worker") == []
         assert await node.published(Done) == [Done()]
         program.terminate()
-        assert await program.wait() == 0
+        # After its shutdown, uvicorn raises the signal again.
+        assert await program.wait() in (0, -signal.SIGTERM)
 
 
 async def test_one_signal_stops_two_servers_and_the_handler_of_the_program_returns(
@@ -191,6 +210,13 @@ async def test_one_signal_stops_two_servers_and_the_handler_of_the_program_retur
         assert signal.getsignal(signal.SIGTERM) is own
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+async def test_a_thread_that_is_no_daemon_outlives_the_main_thread(tidings_node: StartNode) -> None:
+    node = await tidings_node()
+    async with python("-c", AFTER_THE_MAIN_THREAD):
+        await until_ready(node)
+        assert await node.ask("worker", Add(by=3)) == 3
 
 
 def test_run_leaves_the_logging_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,8 @@
 """Learns that the program should stop: from a signal, or in a daemon thread from its exit.
 
 Signal handlers belong to the whole process, so all callers share them. The handlers of the program
-return after the last caller, and in each forked child.
+return after the last caller, and in each forked child. A child of an event's handler always ends at
+SIGTERM, which `multiprocessing` relies on.
 """
 
 import atexit
@@ -12,10 +13,12 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
+
+from . import _tracing
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -45,7 +48,7 @@ def on_stop(stop: Callable[[], object], patience: float) -> AbstractContextManag
     An exit waits for up to `patience` seconds until a daemon thread has left the block. Python
     itself waits for any other thread, so that one is never stopped.
     """
-    _register_hooks()
+    register_hooks()
     thread = threading.current_thread()
     if thread is threading.main_thread():
         return _on_signal(stop)
@@ -104,9 +107,12 @@ def _stop_daemons() -> None:
 
 
 @cache
-def _register_hooks() -> None:
+def register_hooks() -> None:
+    """Python cannot remove these hooks, so only a program that runs services gets them."""
     # By the time of `atexit`, no executor works any more, so asyncio cannot even resolve a name.
-    getattr(threading, "_register_atexit", atexit.register)(_stop_daemons)
+    # The earlier hook raises if the main thread has ended, and only other threads still run.
+    with suppress(RuntimeError):
+        getattr(threading, "_register_atexit", atexit.register)(_stop_daemons)
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(
             before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_child
@@ -115,7 +121,7 @@ def _register_hooks() -> None:
 
 def _block_signals() -> None:
     """Python drops a signal that reaches a child before its hooks, as that of a `Pool` can."""
-    if _handlers_of_program:
+    if _handlers_of_program or _tracing.handled.get():
         _fork.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
 
@@ -129,4 +135,9 @@ def _reset_child() -> None:
     _signal_listeners.clear()
     _daemons.clear()
     _restore_handlers()
+    if _tracing.handled.get():
+        # The signal handler of a web server would only tell a server that does not run here.
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        # Through this descriptor, a signal for the child would reach the parent's event loop.
+        signal.set_wakeup_fd(-1)
     _unblock_signals()

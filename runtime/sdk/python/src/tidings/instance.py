@@ -24,7 +24,7 @@ from ._heartbeats import send_heartbeats
 from ._isolation import is_exiting_abruptly
 from ._journal import Journal
 from ._process import Process
-from ._stop import on_stop
+from ._stop import on_stop, register_hooks
 from ._threads import background_loop, require_real_threads
 from ._wire import Response
 from .blocking import Client
@@ -96,6 +96,7 @@ class Instance:
 
     async def __aenter__(self) -> Self:
         require_real_threads()
+        register_hooks()
         for service in self._services:
             if service._consumer:
                 raise ServiceError(f"{service._plan.group} is running already in this process")
