@@ -216,6 +216,10 @@ pub const TIMER_TOPIC_PREFIX: &str = "tidings.timers";
 pub const TICK_TOPIC_PREFIX: &str = "tidings.schedules";
 /// The topic in which the nodes record the changes of operators.
 pub const AUDIT_TOPIC: &str = "tidings.audit";
+/// The group of a bridge or an outbox has this before its name.
+pub const BRIDGE_PREFIX: &str = "bridge.";
+/// The topic with the refusal reports of a bridge or an outbox has this after the name of its group.
+const REFUSED_SUFFIX: &str = ".refused";
 
 impl GroupName {
     /// The group that a broadcast service with this name has for an owner, such as `users.n2`.
@@ -290,6 +294,22 @@ impl TopicName {
 
     pub fn is_audit(&self) -> bool {
         self.0 == AUDIT_TOPIC
+    }
+
+    /// Whether it is the [timer topic](GroupName::timer_topic) of some group.
+    pub fn is_timer_topic(&self) -> bool {
+        self.0.strip_prefix(TIMER_TOPIC_PREFIX).is_some_and(|rest| rest.starts_with('.'))
+    }
+
+    /// Whether it is the [tick topic](GroupName::tick_topic) of some group.
+    pub fn is_tick_topic(&self) -> bool {
+        self.0.strip_prefix(TICK_TOPIC_PREFIX).is_some_and(|rest| rest.starts_with('.'))
+    }
+
+    /// The group of the bridge or the outbox that reports its refusals in this topic: `bridge.shop` for
+    /// `bridge.shop.refused`.
+    pub fn refusing_bridge(&self) -> Option<&str> {
+        self.0.strip_suffix(REFUSED_SUFFIX).filter(|group| group.starts_with(BRIDGE_PREFIX))
     }
 
     /// The copy of this topic for a group.

@@ -9,6 +9,7 @@ use tracing::warn;
 
 use tidings_api::{BridgeInfo, time_text};
 use tidings_types::erasure::ERASED_TEXT;
+use tidings_types::name::BRIDGE_PREFIX;
 use tidings_types::retention::LOSS_SHOWN_FOR;
 
 /// Seconds over which the rate is averaged.
@@ -17,17 +18,14 @@ const RATE_INTERVAL_MS: u64 = 1_000;
 /// Failures that are closer than this have the same cause. It is longer than the pause between two attempts.
 const RECURRENCE_MS: u64 = 10_000;
 
-/// The prefix of the group names of bridges.
-const PREFIX: &str = "bridge.";
-
 /// The group of a bridge. Operators pause it like any other.
 pub fn bridge_group(name: &str) -> String {
-    format!("{PREFIX}{name}")
+    format!("{BRIDGE_PREFIX}{name}")
 }
 
 /// The bridge of a group.
 pub fn bridge_name(group: &str) -> Option<&str> {
-    group.strip_prefix(PREFIX)
+    group.strip_prefix(BRIDGE_PREFIX)
 }
 
 /// Updated by the bridge and shown by the API. Times are wall times in milliseconds.
@@ -182,14 +180,19 @@ impl BridgeStatus {
     }
 
     /// The receiver of an outbound bridge may have quoted an event in its refusal. The next failure brings a text
-    /// back. A paused bridge has no next failure, so it keeps the reason for its pause.
+    /// back. A webhook that its receiver has paused has no next failure, so it keeps the first line. That line is the
+    /// reason in our own words, and the receiver's answer follows it.
     pub(crate) fn forget_error_text(&self) {
         let is_paused = *self.is_paused.borrow();
         let info = &mut self.lock().info;
-        if let Some(text) =
-            info.last_error.as_mut().filter(|_| info.direction != "in" && !is_paused)
-        {
+        let is_paused_webhook = is_paused && info.remote.is_empty();
+        let Some(text) = info.last_error.as_mut().filter(|_| info.direction != "in") else {
+            return;
+        };
+        if !is_paused_webhook {
             *text = ERASED_TEXT.to_owned();
+        } else if let Some((reason, _)) = text.split_once('\n') {
+            *text = format!("{reason}\n{ERASED_TEXT}");
         }
     }
 
