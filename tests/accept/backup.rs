@@ -187,6 +187,67 @@ fn a_backup_under_load_brings_back_a_destroyed_cluster() {
     assert_eq!(files(&system.cluster.folder.join("other")).len(), 1, "only its lock is left");
 }
 
+/// The first backup is restored. The second backup knows an erasure and a revocation, and an export knows the rest.
+#[test]
+#[ignore = "acceptance"]
+fn a_restore_keeps_later_erasures_and_revocations_in_force() {
+    let (mut old, mut new) = (Node::started(tidings("serve")), Node::new());
+    let (backups, exports) = (old.folder.join("backups"), old.folder.join("exports"));
+    let publish =
+        |node: &Node, key: &str| node.run(&format!("publish t 0 --type a.v1 --key {key}"));
+    let secret_of = |words: &str| old.command(&format!("credential {words}")).text();
+    old.run("topic create t");
+    for key in ["ann", "bob", "eve"] {
+        publish(&old, key);
+    }
+    let [revoked, replaced, narrowed, unchanged] = ["revoked", "rotated", "narrowed", "unchanged"]
+        .map(|name| secret_of(&format!("create {name} --role admin")));
+    old.command("backup").arg(&backups).text();
+    old.run("erase --key ann");
+    old.run("credential revoke revoked");
+    let second = old.command("-o json backup").arg(&backups).json();
+    old.run("erase --key bob --topic t");
+    let rotated = secret_of("rotate rotated --keep-old 0s");
+    old.run("credential role narrowed viewer");
+    let intruder = secret_of("create intruder --role admin");
+    let export = old.command("-o json backup export").arg(&exports).json();
+    old.stop();
+
+    let restore = |data: &Path| {
+        let mut command = tidings("restore --backup 1 --data");
+        command.arg(data).arg(&backups);
+        command
+    };
+    let text = restore(&old.folder.join("without-export")).text();
+    let known =
+        format!("knows no erasures and revocations after {}", second["time"].as_str().unwrap());
+    for part in ["Applied 1 later erasure, and removed: events 1.", "left out: revoked.", &known] {
+        assert_contains(&text, part);
+    }
+    let misplaced = restore(&new.data).arg("--exports").arg(new.folder.path()).error();
+    assert_contains(&misplaced, "has no export and no backup of cluster");
+
+    restore(&new.data).arg("--exports").arg(&exports).text();
+    new.start(tidings("serve"));
+    // The new cluster uses the log indexes of the erasures again.
+    publish(&new, "ann");
+    let keys: Vec<_> = new.events("t").iter().map(|event| event["key"].clone()).collect();
+    assert_eq!(keys, ["eve", "ann"]);
+    let role_of = |secret: String| {
+        let mut whoami = new.command("-o json credential whoami");
+        let ended = whoami.env("TIDINGS_CLIENT__TOKEN", secret.trim()).end();
+        (ended.code == Some(0)).then(|| ended.json()["role"].as_str().unwrap().to_owned())
+    };
+    let roles = [revoked, replaced, intruder, rotated, narrowed, unchanged].map(role_of);
+    assert_eq!(
+        roles.each_ref().map(Option::as_deref),
+        [None, None, None, Some("admin"), Some("viewer"), Some("admin")]
+    );
+    let known =
+        format!("knows no erasures and revocations after {}", export["time"].as_str().unwrap());
+    assert_contains(&new.printed("status"), &known);
+}
+
 /// One reader has seen only events that the backup has. The other reader has seen 100 more.
 #[test]
 #[ignore = "acceptance"]

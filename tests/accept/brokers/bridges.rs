@@ -124,7 +124,7 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     let refused = node.events("bridge.in.refused");
     let (report, whole) = (&refused[0]["data"], &refused[1]);
     assert_contains(&report["reason"].to_string(), "#/data/grams is not of type");
-    assert_eq!([&report["type"], &report["position"]], [&json!("a.v1"), &whole["key"]]);
+    assert_eq!([&report["type"], &refused[0]["key"], &whole["key"]], ["a.v1", "k", "k"]);
     assert!(whole["data"]["grams"] == heavy);
 }
 

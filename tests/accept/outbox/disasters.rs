@@ -41,6 +41,44 @@ fn a_restored_cluster_fetches_the_events_that_its_backup_lacks() {
     assert!(shop.bridge()["recent_loss"].is_null());
 }
 
+/// The database still has the rows of the erased key, and the restored cluster reads them again. One of them breaks
+/// its schema, and has its key only in its data.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn the_rows_of_an_erased_key_stay_erased_after_a_restore() {
+    let mut shop = Shop::started();
+    shop.node.run("topic create t");
+    let schema = r#"{"x-key": "/user", "properties": {"user": {"type": "string"}, "n": {"type": "integer"}}}"#;
+    shop.node
+        .command("schema put t a.v1")
+        .arg(shop.node.folder.write("schema.json", schema))
+        .text();
+    shop.back_up();
+    let insert = |user: &str, n: &str| {
+        format!(
+            r#"insert into tidings.outbox (topic, type, data) values ('t', 'a.v1', '{{"user":"{user}","n":{n}}}');"#
+        )
+    };
+    let rows = [("ann", "1"), ("ann", "true"), ("bob", "true"), ("bob", "2")];
+    shop.sql(&rows.map(|(user, n)| insert(user, n)).concat());
+    wait_for_events(&shop.node, "t", 2);
+    shop.node.run("erase --key ann --topic t");
+    shop.sql(&insert("ann", "3"));
+    wait_for_events(&shop.node, "t", 3);
+    let assert_erased = |node: &Node| {
+        let numbers: Vec<_> = node.events("t").iter().map(|it| number(&it["data"]["n"])).collect();
+        assert_eq!(numbers, [2, 3]);
+        let reported: Vec<_> = node.events(REFUSED).iter().map(|it| it["key"].clone()).collect();
+        assert_eq!(reported, ["bob"]);
+    };
+    assert_erased(&shop.node);
+
+    shop.node.command("backup export").arg(shop.node.folder.join("backups")).text();
+    shop.restore();
+    wait_for_events(&shop.node, "t", 2);
+    assert_erased(&shop.node);
+}
+
 /// With `synchronous_commit = off`, PostgreSQL 15.20 and 18.6 show a commit before they have written it. A relay that
 /// only reads would publish events whose transactions vanish in a crash.
 #[test]

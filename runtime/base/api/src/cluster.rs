@@ -185,6 +185,9 @@ pub struct StatusInfo {
     /// The cell that the cluster is, if it shares topics with other clusters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cell: Option<CellInfo>,
+    /// Present if the cluster comes from a restore or a recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestoredInfo>,
     /// Number of starts with this data directory.
     pub incarnation: u64,
     /// The readiness checks.
@@ -221,6 +224,18 @@ pub struct StatusInfo {
     pub topics: u64,
     /// Number of groups.
     pub groups: u64,
+}
+
+/// The lost cluster from which a cluster comes, and how far its erasures and revocations were applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RestoredInfo {
+    /// The id of the lost cluster.
+    pub from_cluster: String,
+    /// RFC 3339. Data that the lost cluster has erased after this time may be back.
+    pub erasures_known_until: String,
+    /// RFC 3339. Secrets and permissions that the lost cluster has withdrawn after this time may be valid again.
+    pub revocations_known_until: String,
 }
 
 /// One readiness check.

@@ -52,7 +52,7 @@ pub struct EraseInfo {
     pub groups: Vec<String>,
     /// The selected topics that a broker stores. Their events and dead letters at the broker are not erased.
     pub at_broker: Vec<String>,
-    /// Whether `found` includes the kind `events`. They are erased in any case.
+    /// Whether `found` includes the kinds `events`, `timer_events` and `refusal_reports`. They are erased in any case.
     pub events_counted: bool,
     pub found: Vec<ErasedCount>,
     /// When the bytes will have left the files of all running nodes, as RFC 3339.
@@ -63,7 +63,8 @@ pub struct EraseInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErasedCount {
-    /// `events`, `unhandled_events`, `scheduled_events`, `schedules`, `dead_letters`, `requests`, `states` or `timers`.
+    /// `events`, `timer_events`, `refusal_reports`, `unhandled_events`, `schedules`, `scheduled_events`, `dead_letters`,
+    /// `requests`, `states` or `timers`.
     pub kind: String,
     pub topic: Option<String>,
     pub group: Option<String>,

@@ -43,6 +43,9 @@ routes! {
         ExportRows() = GET "/v1/backup/rows" for Admin, query ExportRowsQuery => 200, raw BINARY;
         /// Export log entries for a backup. Only this version of `tidings backup` reads the format.
         ExportEntries() = GET "/v1/backup/entries" for Admin, query ExportEntriesQuery => 200, raw BINARY;
+        /// Export the erasures and revocations, which a restore of an older backup applies. A restore reads the
+        /// response from a file whose name ends in `.export`.
+        ExportRetractions() = GET "/v1/backup/retractions" for Admin => 200, raw BINARY;
         /// List the next scheduled events.
         ListScheduled() = GET "/v1/scheduled" for Viewer, query ScheduledQuery => 200, json ScheduledList;
         /// Cancel a scheduled event. An id of several topics or sources is refused.

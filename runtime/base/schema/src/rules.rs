@@ -46,7 +46,7 @@ struct LazySchema {
 pub struct CheckedEvents {
     /// The events that must not be stored.
     pub refused: Vec<(usize, Refusal)>,
-    /// The keys that were taken from payloads.
+    /// The keys that were taken from payloads, also for refused events.
     pub keys: Vec<(usize, String)>,
     /// The types that no group handles. Their events may be stored.
     pub unhandled: Vec<UnhandledType>,
@@ -122,7 +122,10 @@ impl TopicRules {
                 (_, Some(Budget::Brief)) => return None,
                 (_, Some(Budget::Slice(_))) => checked.refused.push((idx, too_costly(kind, owner))),
                 (Ok(key), None) => checked.keys.extend(key.map(|key| (idx, key))),
-                (Err(refusal), None) => checked.refused.push((idx, refusal)),
+                (Err(refusal), None) => {
+                    checked.keys.extend(key_of_refused(&schemas, event).map(|key| (idx, key)));
+                    checked.refused.push((idx, refusal));
+                }
             }
             checked.n_checked += 1;
             if meter::is_slice_over() || n_refused_max <= checked.refused.len() {
@@ -229,6 +232,16 @@ fn check_event(
         }
         (None, Some((owner, newest))) => Err(refusal(owner, newest.errors(event.payload))),
         (None, None) => Ok(None),
+    }
+}
+
+/// The key that a refused event would have got. A bridge reports the event under that key, where an erasure finds it.
+fn key_of_refused(schemas: &[SchemaWithOwner<'_>], event: &NewEvent<'_>) -> Option<String> {
+    let document = JsonText::parse(event.payload).ok()?;
+    let payload = document.root();
+    match event.key {
+        [] => missing_key(schemas, payload, event).ok()?,
+        key => schemas.iter().find_map(|(_, schema)| given_key(schema, payload, key).ok()?),
     }
 }
 

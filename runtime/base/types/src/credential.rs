@@ -103,6 +103,17 @@ impl Role {
             Self::Admin => "admin",
         }
     }
+
+    /// The strongest role that allows nothing beyond either role.
+    fn intersection(self, other: Self) -> Self {
+        match (self, other) {
+            _ if self == other => self,
+            (Self::Admin, role) | (role, Self::Admin) => role,
+            (Self::Service, _) | (_, Self::Service) => Self::Service,
+            (Self::Metrics, _) | (_, Self::Metrics) => Self::Metrics,
+            (Self::Viewer | Self::Reader | Self::Team, _) => Self::Viewer,
+        }
+    }
 }
 
 impl FromStr for Role {
@@ -161,9 +172,46 @@ impl Permissions {
         self.publish.len() + self.consume.values().map(|topics| 1 + topics.len()).sum::<usize>()
     }
 
+    /// The permissions that both sides have.
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        // An administrator may do everything, whatever its lists say.
+        match (self.role, other.role) {
+            (Role::Admin, Role::Admin) => {}
+            (Role::Admin, _) => return other.clone(),
+            (_, Role::Admin) => return self.clone(),
+            _ => {}
+        }
+        let consume = self.consume.iter().filter_map(|(group, topics)| {
+            Some((group.clone(), common_patterns(topics, other.consume.get(group)?)))
+        });
+        Self {
+            consume: consume.collect(),
+            publish: common_patterns(&self.publish, &other.publish),
+            publish_rate: self.publish_rate.into_iter().chain(other.publish_rate).min(),
+            role: self.role.intersection(other.role),
+        }
+    }
+
     fn topics_of(&self, group: &GroupName) -> Option<&BTreeSet<TopicPattern>> {
         self.consume.get(service_of(group.as_str()).0)
     }
+}
+
+/// The patterns for the topics that both sets match. A pattern of `own` stays as it is if `others` cover it.
+fn common_patterns(
+    own: &BTreeSet<TopicPattern>,
+    others: &BTreeSet<TopicPattern>,
+) -> BTreeSet<TopicPattern> {
+    let mut common = BTreeSet::new();
+    for pattern in own {
+        if others.iter().any(|other| other == pattern || other.includes(&pattern.0)) {
+            common.insert(pattern.clone());
+        } else {
+            common.extend(others.iter().filter(|other| pattern.includes(&other.0)).cloned());
+        }
+    }
+    common
 }
 
 /// The name of a topic, or a prefix that ends in `*`: `orders`, `orders.*`, or `*` for all topics.
@@ -355,6 +403,22 @@ mod tests {
         for invalid in ["", "a*b", "**", "Orders", ".*", "a/b"] {
             assert!(invalid.parse::<TopicPattern>().is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn an_intersection_allows_only_what_both_sides_allow() {
+        let of = |role, publish: &[&str], rate| Permissions {
+            publish: publish.iter().map(|pattern| pattern.parse().unwrap()).collect(),
+            publish_rate: NonZeroU32::new(rate),
+            role,
+            ..Permissions::default()
+        };
+        let old = of(Role::Team, &["pay.*", "mails", "orders"], 0);
+        let later = of(Role::Reader, &["pay.fees", "m*", "users"], 5);
+        assert_eq!(old.intersection(&later), of(Role::Viewer, &["pay.fees", "mails"], 5));
+        assert_eq!(old.intersection(&of(Role::Team, &["*", "pay.fees"], 0)), old);
+        let admin = of(Role::Admin, &[], 0);
+        assert_eq!([admin.intersection(&old), old.intersection(&admin)], [old.clone(), old]);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::TopicId;
-pub use crate::layout::erasure_scope::{ErasureScope, KeyDigest};
+pub use crate::layout::erasure_scope::{ErasureCut, ErasureScope, KeyDigest};
 use crate::layout::records::Event;
 use crate::offset::LogIndex;
 
@@ -24,6 +24,7 @@ pub struct Erasure {
     /// The last entry whose events are erased. It is below `index`: events that are published while the
     /// erasure runs are ordinary events.
     pub through: LogIndex,
+    pub cut: ErasureCut,
     pub scope: ErasureScope,
     /// Cluster time of its command, in milliseconds.
     pub ts_ms: u64,
@@ -50,7 +51,8 @@ mod tests {
         let topics = Some([TopicId::new(1)].into());
         let scope = ErasureScope { keys: [KeyDigest::of(b"ada")].into(), topics };
         let (index, through) = (LogIndex::new(9), LogIndex::new(7));
-        let erasure = Erasure { index, through, scope, ts_ms: 0, is_urgent: false };
+        let cut = ErasureCut::default();
+        let erasure = Erasure { index, through, cut, scope, ts_ms: 0, is_urgent: false };
         let hides = |topic, index, key: &str| {
             let (topic, key) = (TopicId::new(topic), key.as_bytes());
             let event =

@@ -46,6 +46,8 @@ pub mod duplicate;
 
 pub mod store;
 
+pub mod data_kind;
+
 pub mod layout;
 
 pub mod erasure;

@@ -256,6 +256,18 @@ impl NodeHandle {
         self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
     }
 
+    /// The erasures and revocations of the applied state, as encoded
+    /// [`Retractions`](tidings_state_machine::Retractions).
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn export_retractions(&self) -> Result<Vec<u8>, CallError> {
+        let (cluster, wall_ms) = (self.shared.identity.cluster.to_string(), self.wall_ms());
+        let state = self.read_state(|state| Box::new(state.clone())).await?;
+        let encode = move || state.retractions(cluster, wall_ms).encode();
+        self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)
+    }
+
     /// Reads the state of a key, and whether the group has given up this `event`. The result includes everything
     /// that the cluster had committed when this was called.
     ///

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidings_api::{
-    CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, StatusInfo,
+    CheckInfo, GroupInfo, HistoryInfo, IncidentInfo, OverviewInfo, ProblemInfo, RestoredInfo,
+    StatusInfo, time_text,
 };
 use tidings_core::Leader;
 use tidings_log::DiskSpace;
@@ -92,6 +93,11 @@ impl Admin {
                 cluster: identity.cluster.to_string(),
                 cluster_version: state.version().get(),
                 cell,
+                restored: state.restored_from().map(|(cluster, known_until)| RestoredInfo {
+                    from_cluster: cluster.to_owned(),
+                    erasures_known_until: time_text(known_until.erasures_ms),
+                    revocations_known_until: time_text(known_until.revocations_ms),
+                }),
                 incarnation: identity.incarnation.get(),
                 checks,
                 problems,

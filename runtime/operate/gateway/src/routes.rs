@@ -55,6 +55,7 @@ handlers! {
     ExportEvents: UpToDateNode, backup::events;
     ExportRows: UpToDateNode, backup::rows;
     ExportEntries: UpToDateNode, backup::entries;
+    ExportRetractions: UpToDateNode, backup::retractions;
     ListScheduled: UpToDateNode, scheduled::list;
     CancelScheduled: UpToDateNode, scheduled::cancel;
     Lease: AnyNode, leases::lease;

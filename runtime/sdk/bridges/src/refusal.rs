@@ -36,7 +36,22 @@ pub(crate) fn report(position: &str, reason: &str, fields: &Fields) -> Value {
     })
 }
 
-/// The event that carries a report.
-pub(crate) const fn event<'a>(id: &'a str, time_ms: u64, report: &'a str) -> NewEvent<'a> {
-    NewEvent { id, kind: REFUSED_KIND, key: b"", time_ms, headers: b"", payload: report.as_bytes() }
+/// The event that carries the report about `refused`.
+pub(crate) fn event<'a>(
+    id: &'a str,
+    time_ms: u64,
+    report: &'a str,
+    refused: &'a Fields,
+) -> NewEvent<'a> {
+    let (key, payload) = (key_of(refused), report.as_bytes());
+    NewEvent { id, kind: REFUSED_KIND, key, time_ms, headers: b"", payload }
+}
+
+/// The key of each copy of a refused row or message, by which an erasure finds the copy. It is empty if no event can
+/// have the key of the original.
+pub(crate) fn key_of(refused: &Fields) -> &[u8] {
+    let key = refused.key.as_bytes();
+    let example =
+        NewEvent { id: "1", kind: REFUSED_KIND, key, time_ms: 0, headers: b"", payload: b"" };
+    if example.check().is_ok() { key } else { b"" }
 }

@@ -15,7 +15,8 @@ use tidings_replica::{
     StateExport, StepTime,
 };
 use tidings_store::WriteBatch;
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::data_kind::DataKind;
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ClusterId, Incarnation, NodeId, ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::command::Command;
@@ -27,8 +28,8 @@ use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::{
-    BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Source, Survivor,
-    create, restore,
+    BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Retracted, Source,
+    Survivor, add_export, create, restore,
 };
 
 const TOPIC: TopicId = TopicId::new(1);
@@ -133,6 +134,29 @@ impl Node {
                 records: section(&format!("{prefix}{n}"), true).to_vec(),
             });
         }
+    }
+
+    /// Erases a key as the leader does. `meanwhile` runs after the cut.
+    fn erase(&mut self, key: &str, meanwhile: impl FnOnce(&mut Self)) {
+        let state = self.replica.state();
+        let command = Command::Erase {
+            scope: ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None },
+            through: state.applied(),
+            cut: ErasureCut { last_scheduled: state.last_scheduled_sequence(), wall_ms: 0 },
+            is_urgent: false,
+        };
+        meanwhile(self);
+        self.command(command);
+    }
+
+    /// Adds an export with this wall time to a directory that has only exports.
+    fn export(&self, disk: &MemoryDisk, wall_ms: u64) {
+        let retractions = self.replica.state().retractions(self.cluster.to_string(), wall_ms);
+        add_export(disk, &retractions.encode()).unwrap();
+    }
+
+    fn n_events_with_id(&self, id: &str) -> usize {
+        self.content().0.iter().filter(|(_, _, found)| found == id).count()
     }
 
     fn all_rows(&self) -> WriteBatch {
@@ -253,9 +277,17 @@ fn new_node(disk: &MemoryDisk) -> NewNode {
 
 fn restored(backups: &MemoryDisk, number: u32) -> Result<Node, BackupError> {
     let disk = MemoryDisk::new();
-    restore(&directory(backups), number, new_node(&disk), &mut |_, _| {})?;
+    restore(&directory(backups), number, &[], new_node(&disk), &mut |_, _| {})?;
     disk.crash();
     Ok(Node::open(&disk).unwrap())
+}
+
+/// Restores the first backup, and applies the exports of a further directory.
+fn restored_with(backups: &MemoryDisk, exports: &MemoryDisk) -> (Node, Retracted) {
+    let (disk, others) = (MemoryDisk::new(), [directory(exports)]);
+    let restored = restore(&directory(backups), 1, &others, new_node(&disk), &mut |_, _| {});
+    disk.crash();
+    (Node::open(&disk).unwrap(), restored.unwrap().retracted)
 }
 
 fn check(backups: &MemoryDisk) -> Vec<String> {
@@ -331,7 +363,8 @@ fn no_node_starts_from_an_incomplete_restore() {
     for n_changes in 0.. {
         let disk = MemoryDisk::new();
         disk.fail_after(n_changes);
-        let is_complete = restore(&directory(&backups), 1, new_node(&disk), &mut |_, _| {}).is_ok();
+        let is_complete =
+            restore(&directory(&backups), 1, &[], new_node(&disk), &mut |_, _| {}).is_ok();
         disk.crash();
         let is_untouched = disk.list("").unwrap().iter().all(|name| name.ends_with(".tmp"));
         match Node::open(&disk) {
@@ -408,13 +441,15 @@ fn recovery_keeps_uncommitted_entries_and_only_reads_the_survivor() {
     let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
     assert!(0 < survivor.n_uncommitted && survivor.index == node.replica.status().last_index);
     let disk = MemoryDisk::new();
-    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
 
     old.lose(&format!("archive/{}", old.list("archive").unwrap()[0]));
-    let recovered = Survivor::open(Arc::new(old))
-        .unwrap()
-        .recover(new_node(&MemoryDisk::new()), &mut |_, _| {});
+    let recovered = Survivor::open(Arc::new(old)).unwrap().recover(
+        &[],
+        new_node(&MemoryDisk::new()),
+        &mut |_, _| {},
+    );
     assert!(matches!(recovered, Err(BackupError::MissingEvents { .. })), "{recovered:?}");
 }
 
@@ -471,7 +506,7 @@ fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
     node.schedule("buffered", 2);
     let (old, disk) = (node.disk.durable_copy(), MemoryDisk::new());
     let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
-    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
     old.lose("store/rows.redb");
     assert!(Survivor::open(Arc::new(old)).is_err_and(|it| it.to_string().contains("rows.redb")));
@@ -493,7 +528,7 @@ fn recovery_prefers_the_log_to_a_compacted_archive() {
 
     let disk = MemoryDisk::new();
     let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
-    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!(Node::open(&disk).unwrap().content(), content);
 }
 
@@ -529,7 +564,7 @@ fn backup_and_recovery_have_no_erased_events() {
     node.publish("c", 2);
     let keys = [KeyDigest::of(b"a3"), KeyDigest::of(b"c1")].into();
     let (scope, through) = (ErasureScope { keys, topics: None }, node.replica.state().applied());
-    node.command(Command::Erase { scope, through, is_urgent: false });
+    node.command(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
     node.command(Command::Checkpoint);
     node.n_pages = 0;
     node.backup(&backups, KEEP_ONE).unwrap();
@@ -541,7 +576,7 @@ fn backup_and_recovery_have_no_erased_events() {
 
     let disk = MemoryDisk::new();
     let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
-    survivor.recover(new_node(&disk), &mut |_, _| {}).unwrap();
+    survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!(count_events(&disk, "archive"), 40);
 }
 
@@ -561,4 +596,60 @@ fn backup_does_not_inherit_the_old_versions_of_a_compacted_topic() {
     node.backup(&backups, KEEP_ONE).unwrap();
     let files = restored(&backups, 2).unwrap().replica.reader().archive().files();
     assert_eq!(files.iter().map(|file| file.n_events).sum::<u64>(), 10);
+}
+
+/// The backup is made while an erasure runs, after the key has got a new event and a new scheduled event.
+#[test]
+fn a_later_erasure_applies_only_up_to_its_own_position() {
+    let (mut node, backups, exports) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    node.erase("b0", |_| {});
+    node.publish("b", 1);
+    node.schedule("a", 1);
+    node.erase("a0", |node| {
+        node.publish("a", 1);
+        node.schedule("a", 1);
+        node.backup(&backups, KEEP_ONE).unwrap();
+    });
+    node.publish("c", 5);
+    node.erase("a1", |_| {});
+    node.export(&exports, 2_000);
+
+    let (mut new, retracted) = restored_with(&backups, &exports);
+    assert_eq!(retracted.erased, [(DataKind::Events, 2), (DataKind::ScheduledEvents, 1)].into());
+    assert_eq!(["a0", "a1", "b0"].map(|id| new.n_events_with_id(id)), [1, 0, 1]);
+    assert_eq!(new.replica.state().n_scheduled(), 2);
+    new.publish("a", 2);
+    assert_eq!(new.n_events_with_id("a1"), 1, "the index of the erasure is used again");
+}
+
+/// Damage in the events of the newest backup is the usual reason to restore an older one.
+#[test]
+fn a_damaged_newer_backup_gives_its_erasures_or_is_named() {
+    let (mut node, backups, exports) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    node.backup(&backups, BackupOptions::default()).unwrap();
+    node.export(&exports, NOW.wall_ms);
+    let old_files = backups.list("events").unwrap();
+    node.erase("a0", |_| {});
+    node.backup(&backups, BackupOptions::default()).unwrap();
+    for name in backups.list("events").unwrap().iter().filter(|name| !old_files.contains(name)) {
+        backups.lose(&format!("events/{name}"));
+    }
+    assert!(restored(&backups, 2).is_err());
+    assert_eq!(restored(&backups, 1).unwrap().n_events_with_id("a0"), 0);
+
+    backups.cut("backup-000002.json", 70);
+    let (new, retracted) = restored_with(&backups, &exports);
+    assert_eq!(new.n_events_with_id("a0"), 1);
+    assert!(matches!(retracted.unusable[..], [BackupError::Damaged { number: 2, .. }]));
+}
+
+#[test]
+fn a_recovery_applies_the_erasures_that_its_survivor_has_missed() {
+    let (mut node, exports, disk) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
+    node.erase("b0", |_| {});
+    node.erase("later", |_| {});
+    node.export(&exports, 2_000);
+    survivor.recover(&[directory(&exports)], new_node(&disk), &mut |_, _| {}).unwrap();
+    assert_eq!(Node::open(&disk).unwrap().content(), (node.content().0, WriteBatch::default()));
 }

@@ -8,6 +8,7 @@ use tidings_state_machine::StateMachine;
 use tidings_store::WriteBatch;
 
 use crate::error::{BackupError, failed};
+use crate::exports::{self, EXPORTS, Export};
 use crate::manifest::{Manifest, RowsName, hash_text};
 use crate::summary::{Progress, Summary, topic_text};
 
@@ -115,6 +116,16 @@ impl BackupDirectory {
             (None, Some(name)) => Err(BackupError::Interrupted { number: name.number }),
             (None, None) => Err(BackupError::NoBackup),
         }
+    }
+
+    /// The exports in the folder [`EXPORTS`], and in the directory itself. It reads all their bytes.
+    ///
+    /// # Errors
+    /// If the directory cannot be listed.
+    pub fn exports(&self) -> Result<Vec<Export>, BackupError> {
+        let mut found = exports::read_all(&*self.disk, EXPORTS)?;
+        found.extend(exports::read_all(&*self.disk, "")?);
+        Ok(found)
     }
 
     /// Oldest first.
@@ -285,6 +296,9 @@ impl BackupDirectory {
             self.remove_others(STATES, &needed, |name| {
                 name.len() == 16 && u64::from_str_radix(name, 16).is_ok()
             })?;
+            if let Some(oldest) = kept.last().filter(|_| !removed.is_empty()) {
+                exports::remove_before(&*self.disk, oldest.applied)?;
+            }
         }
         removed.reverse();
         Ok(removed)

@@ -24,6 +24,14 @@ pub enum BackupError {
         "the directory has backups of cluster {found}, but the node belongs to cluster {asked}"
     )]
     OtherCluster { found: String, asked: String },
+    #[error("the export {file} cannot be read: {why}")]
+    DamagedExport { file: String, why: String },
+    #[error("the export {file} belongs to another cluster, {cluster}")]
+    ForeignExport { file: String, cluster: String },
+    #[error("a directory of further exports has no export and no backup of cluster {cluster}")]
+    NothingOfCluster { cluster: String },
+    #[error("a later erasure cannot be applied, because stored data is invalid: {why}")]
+    NotErasable { why: String },
     #[error("the directory is the data directory of a node")]
     IsDataDirectory,
     #[error(

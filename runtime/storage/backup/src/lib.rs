@@ -7,6 +7,7 @@
 //!   states/…             the state, named by its hash
 //!   rows/…               write batches of the store, each named by its hash
 //!   events/…             archive files; later backups share them
+//!   exports/…            the erasures and revocations between backups
 //! ```
 //!
 //! Files are never changed, so ordinary tools can copy the directory. The crate has no clock and no network: it
@@ -19,6 +20,8 @@ mod summary;
 
 mod manifest;
 
+mod exports;
+
 mod directory;
 
 mod source;
@@ -26,6 +29,10 @@ mod source;
 mod rows;
 
 mod create;
+
+mod later;
+
+mod retract;
 
 mod restore;
 
@@ -37,7 +44,9 @@ mod backup_test;
 pub use create::{BackupOptions, Created, create};
 pub use directory::{BackupDirectory, Listed};
 pub use error::BackupError;
+pub use exports::{EXPORTS, Export, add_export};
 pub use recover::Survivor;
-pub use restore::{NewNode, restore};
+pub use restore::{NewNode, Restored, restore};
+pub use retract::Retracted;
 pub use source::{Exported, Source};
 pub use summary::{Progress, Summary};

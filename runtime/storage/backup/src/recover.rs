@@ -10,8 +10,11 @@ use tidings_store::Store;
 use tidings_types::limits::ARCHIVE_FILE_BYTES;
 use tidings_types::offset::{LogIndex, Term};
 
+use crate::directory::BackupDirectory;
 use crate::error::BackupError;
+use crate::later::Later;
 use crate::restore::NewNode;
+use crate::retract::Retracted;
 use crate::summary::{Progress, Summary, topic_text};
 
 /// The data of a stopped node. Of several survivors, the survivor with the highest term, and then the highest
@@ -76,12 +79,23 @@ impl Survivor {
         self.state.topics()
     }
 
-    /// Copies the state, its rows and its events into the directory of a new node.
+    /// Copies the state, its rows and its events into the directory of a new node. It applies the erasures and
+    /// revocations that the survivor has missed, as far as the backups and exports in `directories` have them.
     ///
     /// # Errors
     /// If rows or events are missing or damaged, or the new directory cannot be written. No node starts from that directory
     /// then.
-    pub fn recover(&self, new: NewNode, progress: Progress<'_>) -> Result<(), BackupError> {
+    pub fn recover(
+        &self,
+        directories: &[BackupDirectory],
+        new: NewNode,
+        progress: Progress<'_>,
+    ) -> Result<Retracted, BackupError> {
+        // Each erasure and revocation leaves an audit record, which is an event.
+        let wall_ms = self.newest_stored_ms.unwrap_or_default();
+        let mut later =
+            Later::new(self.identity.cluster.to_string(), self.state.applied(), wall_ms);
+        directories.iter().try_for_each(|directory| later.search(directory))?;
         let files = self.state.retained().flat_map(|(topic, mut events)| {
             std::iter::from_fn(move || {
                 let first = Some(events.start).filter(|_| !events.is_empty())?;
@@ -105,7 +119,6 @@ impl Survivor {
             let page = self.store.export(next.take()?, ARCHIVE_FILE_BYTES);
             Some(page.inspect(|page| next = page.next()).map(|page| page.rows).map_err(Into::into))
         });
-        let lost = self.identity.cluster.to_string();
-        new.fill((self.state.clone(), &lost), rows, (files, self.summary().bytes), progress)
+        new.fill(self.state.clone(), later, rows, (files, self.summary().bytes), progress)
     }
 }

@@ -10,6 +10,8 @@ use tidings_types::id::{ClusterId, Incarnation, NodeId};
 
 use crate::directory::BackupDirectory;
 use crate::error::{BackupError, failed};
+use crate::later::Later;
+use crate::retract::{Retracted, Retractor};
 use crate::summary::{Progress, Summary};
 
 /// The only node of a new cluster.
@@ -24,16 +26,27 @@ pub struct NewNode {
     pub wall_ms: u64,
 }
 
+/// A backup that was restored.
+#[derive(Debug)]
+pub struct Restored {
+    /// Wall time of its state, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// Its content before the retractions.
+    pub summary: Summary,
+    pub retracted: Retracted,
+}
+
 impl NewNode {
     /// Fills the directory. `rows` must give the rows of the state when they are written in order, and `files`
-    /// must have all events that it retains. Together they have about `n_bytes`. `lost` is the id of its cluster.
+    /// must have all events that it retains. Together they have about `n_bytes`.
     pub(crate) fn fill(
         self,
-        (state, lost): (StateMachine, &str),
+        state: StateMachine,
+        later: Later,
         rows: impl Iterator<Item = Result<WriteBatch, BackupError>>,
         (files, n_bytes): (impl Iterator<Item = Result<ArchiveFile, BackupError>>, u64),
         progress: Progress<'_>,
-    ) -> Result<(), BackupError> {
+    ) -> Result<Retracted, BackupError> {
         let Self { disk, cluster, node, options, wall_ms } = self;
         let (free, needed) = (
             disk.free_bytes().map_err(failed("reading", "the free disk space"))?,
@@ -55,18 +68,20 @@ impl NewNode {
             store.load(batch, state.applied())?;
             progress(n_done, n_bytes.max(n_done));
         }
+        let mut retractor = Retractor::begin(state, &store, later, wall_ms)?;
         for file in files {
             let file = file?;
-            restore.add(&file)?;
             n_done += file.name().n_bytes;
+            restore.add(&retractor.erase_events(file)?)?;
             progress(n_done, n_bytes.max(n_done));
         }
-        Ok(restore.finish(&first_checkpoint((state, &store), (lost, wall_ms), cluster, node)?)?)
+        restore.finish(&first_checkpoint(retractor.state(), &store, cluster, node))?;
+        Ok(retractor.finish())
     }
 }
 
-/// Restores a backup, and checks every byte on the way. Returns the wall time of its state in milliseconds since
-/// 1970, and its content.
+/// Restores a backup, and checks every byte on the way. It applies the erasures and revocations of the newer backups
+/// and the exports in its own directory and in `others`.
 ///
 /// # Errors
 /// If the backup is missing, interrupted or damaged, or the new directory cannot be written. No node starts from
@@ -74,11 +89,15 @@ impl NewNode {
 pub fn restore(
     directory: &BackupDirectory,
     number: u32,
+    others: &[BackupDirectory],
     new: NewNode,
     progress: Progress<'_>,
-) -> Result<(u64, Summary), BackupError> {
+) -> Result<Restored, BackupError> {
     let manifest = directory.complete(number)?;
     let state = directory.read_state(number, &manifest)?;
+    let mut later = Later::new(manifest.cluster.clone(), manifest.applied, manifest.time_ms);
+    later.search(directory)?;
+    others.iter().try_for_each(|other| later.search(other))?;
     // A missing file need not cost the time of a whole restore.
     let mut missing = manifest.files().filter(|name| !directory.has_events(name));
     missing.try_for_each(|name| directory.read_events(number, name).map(drop))?;
@@ -87,6 +106,6 @@ pub fn restore(
     let rows = manifest.rows().map(|name| directory.read_rows(number, name));
     let sizes = manifest.files().map(|it| it.n_bytes).chain(manifest.rows().map(|it| it.n_bytes));
     let files = manifest.files().map(|name| directory.read_events(number, name));
-    new.fill((state, &manifest.cluster), rows, (files, sizes.sum()), progress)?;
-    Ok((manifest.time_ms, manifest.summary.clone()))
+    let retracted = new.fill(state, later, rows, (files, sizes.sum()), progress)?;
+    Ok(Restored { time_ms: manifest.time_ms, summary: manifest.summary.clone(), retracted })
 }

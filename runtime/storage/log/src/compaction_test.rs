@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use tidings_types::effect::OffsetRange;
-use tidings_types::erasure::{Erasure, ErasureScope, KeyDigest};
+use tidings_types::erasure::{Erasure, ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
@@ -196,7 +196,10 @@ fn wipe_reads_only_the_files_with_an_erased_key() {
     assert!(disk.flip(&archive_index::path(reader.cluster(), before[0]), 800));
     let scope = ErasureScope { keys: [KeyDigest::of(b"2")].into(), topics: None };
     let (index, through) = (index(99), index(98));
-    log.erase(&Erasure { index, through, scope, ts_ms: 0, is_urgent: true }.into());
+    log.erase(
+        &Erasure { index, through, cut: ErasureCut::default(), scope, ts_ms: 0, is_urgent: true }
+            .into(),
+    );
     let mut next = Some(Default::default());
     while let Some(from) = next {
         next = reader.wipe_archive_file(from).unwrap();

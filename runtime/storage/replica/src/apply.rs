@@ -110,7 +110,7 @@ pub(crate) fn topic_starts(state: &StateMachine) -> TopicStarts {
     TopicStarts { starts, last_topic: state.last_topic_id() }
 }
 
-pub(crate) const fn as_write(effect: &Effect) -> Option<&StoreWrite> {
+const fn as_write(effect: &Effect) -> Option<&StoreWrite> {
     match effect {
         Effect::Write(write) => Some(write),
         _ => None,

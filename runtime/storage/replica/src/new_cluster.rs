@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use tidings_log::{Checkpoint, HardState};
 use tidings_state_machine::StateMachine;
-use tidings_store::{Store, StoreError, WriteBatch};
+use tidings_store::{Store, StoreError};
 use tidings_types::id::{ClusterId, NodeId};
 use tidings_types::offset::{LogIndex, Term};
 
-use crate::apply::as_write;
 use crate::history::History;
 use crate::membership;
 use crate::open::{OpenError, RecoveredLog, open};
@@ -34,27 +33,17 @@ pub fn apply_whole_log(
     Ok((applier.state().clone(), store))
 }
 
-/// The checkpoint from which a lone node continues with the state of another cluster; see
-/// [`StateMachine::for_new_cluster`]. The store has the rows of that state, and loses the rows of the
-/// groups that the new cluster does not keep.
-///
-/// # Errors
-/// If the store cannot be written.
+/// The checkpoint from which a lone node continues with the result of [`StateMachine::for_new_cluster`]. The store
+/// must have the rows of that state.
 pub fn first_checkpoint(
-    (state, store): (StateMachine, &Store),
-    (lost, wall_ms): (&str, u64),
+    state: &StateMachine,
+    store: &Store,
     cluster: ClusterId,
     node: NodeId,
-) -> Result<Checkpoint, StoreError> {
-    let (index, term, mut effects) = (state.applied(), Term::new(1), Vec::new());
-    let state = state.for_new_cluster((lost, wall_ms), &mut effects).encode();
-    let mut removals = WriteBatch::default();
-    effects.iter().filter_map(as_write).for_each(|write| removals.push(write));
-    if LogIndex::ZERO < store.flushed() {
-        store.load(removals, index)?;
-    }
+) -> Checkpoint {
+    let (index, term) = (state.applied(), Term::new(1));
     let members = (&membership::of_voters(&[node]), &BTreeSet::new());
     let history = History::starting_at((index, term), cluster);
     let consensus = ConsensusState::encode(members, (&history, index), store.flushed());
-    Ok(Checkpoint { index, term, consensus, state, local: Vec::new() })
+    Checkpoint { index, term, consensus, state: state.encode(), local: Vec::new() }
 }

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use tidings_types::id::TopicId;
 use tidings_types::offset::{GroupEpoch, Offset};
 
+use crate::erased_keys::ErasedKeys;
+use crate::erasures::REMEMBERED_MS;
+
 /// The start of 2026, in milliseconds since 1970.
 const EPOCH_CLOCK_START_MS: u64 = 1_767_225_600_000;
 /// Over time, no group changes its members this often. The clock lasts for 34 years.
@@ -22,6 +25,25 @@ pub(crate) struct Ancestry {
     pub(crate) ends: BTreeMap<TopicId, Offset>,
     /// All groups start here, also new groups: the lost cluster may have had them.
     pub(crate) first_epoch: GroupEpoch,
+    /// Cluster time at which this cluster has begun.
+    pub(crate) began_ms: u64,
+    pub(crate) known_until: KnownUntil,
+    pub(crate) erased_keys: ErasedKeys,
+}
+
+/// The wall times up to which a new cluster has all retractions of the lost cluster, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownUntil {
+    /// It is the earlier time if the lost cluster has forgotten erasures that no backup or export has.
+    pub erasures_ms: u64,
+    pub revocations_ms: u64,
+}
+
+impl Ancestry {
+    /// The digests of erased keys stay no longer than those of the cluster's own erasures.
+    pub(crate) fn has_expired_keys(&self, now_ms: u64) -> bool {
+        !self.erased_keys.is_empty() && now_ms.saturating_sub(self.began_ms) >= REMEMBERED_MS
+    }
 }
 
 /// An epoch above all epochs of lost histories. `highest` is the highest epoch of the state that is left.

@@ -27,9 +27,13 @@ mod patterns;
 
 mod purge;
 
+pub(crate) mod retract;
+
 mod scheduled;
 
 mod sources;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_types::credential::Forbidden;
@@ -51,6 +55,7 @@ use tidings_types::offset::{LogIndex, Offset};
 use tidings_types::version::{ClusterVersion, UnknownVersion};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::erased_keys::ErasedKeys;
 use crate::group::group_mut;
 use crate::producers::SequenceCheck;
 use crate::recent_ids::{Run, runs};
@@ -107,6 +112,10 @@ impl StateMachine {
         self.log_bytes += data.len() as u64;
         self.producers.expire(self.ts_ms);
         self.recent_ids.expire(self.ts_ms);
+        if let Some(ancestry) = self.ancestry.as_mut().filter(|it| it.has_expired_keys(self.ts_ms))
+        {
+            Arc::make_mut(ancestry).erased_keys = ErasedKeys::default();
+        }
         let n_before = effects.len();
         for (number, section) in (0_u16..).zip(entry.sections) {
             let body = section.body;

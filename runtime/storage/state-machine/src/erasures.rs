@@ -16,7 +16,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 
 /// Copies from before an erasure can be cleaned for this time: backups, and directories that were put back.
-const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
+pub(crate) const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
 /// Late data is compared with this many of the newest pending and wiped erasures, which bounds its cost.
 const WATCHED_MAX: usize = 256;
 

@@ -40,6 +40,10 @@ mod producers;
 
 mod sources;
 
+mod erasures;
+
+mod erased_keys;
+
 mod ancestry;
 
 mod id_table;
@@ -55,8 +59,6 @@ mod cron;
 mod totals;
 
 mod losses;
-
-mod erasures;
 
 mod group;
 
@@ -86,11 +88,13 @@ mod requests;
 
 mod wipes;
 
+mod checkpoint;
+
+mod retractions;
+
 mod apply;
 
 mod view;
-
-mod checkpoint;
 
 #[cfg(test)]
 mod naive_test;
@@ -149,15 +153,19 @@ mod wipes_test;
 #[cfg(test)]
 mod versions_test;
 
+pub use ancestry::KnownUntil;
 pub use apply::ApplyError;
+pub use apply::retract::Revocations;
 pub use checkpoint::DecodeError;
 pub use cron::{CronSchedule, LastTick};
+pub use erased_keys::ErasedKeys;
 pub use instances::{Credentials, Instance};
 pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;
 pub use request_table::Answer;
 pub use retention::{Expired, HeldBack};
+pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;
 pub use sources::Source;
 pub use state::StateMachine;

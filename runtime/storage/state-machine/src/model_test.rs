@@ -10,7 +10,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::{BatchReply, Effect};
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::filter::{EventFilter, EventFilters};
 use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, Sequence, TopicId};
@@ -503,7 +503,8 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             let topics = topic.map(|it| [TopicId::new(it)].into());
             let scope = ErasureScope { keys: [KeyDigest::of(&[key])].into(), topics };
             let through = LogIndex::new(model.index().get().saturating_sub(n_back));
-            let erase = Command::Erase { scope, through, is_urgent: false };
+            let erase =
+                Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false };
             (SectionKind::Command, erase.encode().into())
         }
         other => (SectionKind::Command, command(other, model).encode().into()),

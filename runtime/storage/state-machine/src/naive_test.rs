@@ -613,9 +613,9 @@ impl Model {
                 Ok(CommandReply::Done)
             }
             Command::SkipEvents { events } => Ok(self.skip(&events)),
-            Command::Erase { scope, through, is_urgent } => {
+            Command::Erase { scope, through, cut, is_urgent } => {
                 let (index, ts_ms) = (self.index, self.ts_ms);
-                self.erase(Erasure { index, through, scope, ts_ms, is_urgent })
+                self.erase(Erasure { index, through, cut, scope, ts_ms, is_urgent })
             }
             Command::Purge { index } => self.purge(index),
             Command::Trim { retention } => self.trim(retention),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tidings_types::duplicate::DuplicateCheck;
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{GroupId, NodeId, ProducerId, Sequence};
 use tidings_types::layout::command::Command;
@@ -159,7 +159,11 @@ fn an_erasure_removes_the_earlier_requests_of_its_key() {
     ask(&mut state, "web", &["c"]);
     for (key, first) in [("other", replied("secret")), ("k", Some(Answer::Unavailable))] {
         let scope = ErasureScope { keys: [KeyDigest::of(key.as_bytes())].into(), topics: None };
-        command(&mut state, Command::Erase { scope, through, is_urgent: false }).unwrap();
+        command(
+            &mut state,
+            Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false },
+        )
+        .unwrap();
         assert_eq!([answer(&state, "web", 1), answer(&state, "web", 3)], [first, None]);
     }
     assert!(!state.encode().windows(6).any(|it| it == b"secret"));

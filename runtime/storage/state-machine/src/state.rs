@@ -15,8 +15,9 @@ use tidings_types::name::GroupName;
 use tidings_types::offset::{GroupEpoch, LogIndex, Offset};
 use tidings_types::version::ClusterVersion;
 
-use crate::ancestry::Ancestry;
+use crate::ancestry::{Ancestry, KnownUntil};
 use crate::cron::CronTable;
+use crate::erased_keys::ErasedKeys;
 use crate::erasures::Erasures;
 use crate::group::{Group, Groups};
 use crate::instances::{Credentials, Instance};
@@ -120,6 +121,16 @@ impl StateMachine {
     pub fn common_end(&self, cluster: &str, topic: TopicId) -> Option<Offset> {
         let ancestry = self.ancestry.as_ref().filter(|it| it.cluster == cluster)?;
         Some(ancestry.ends.get(&topic).copied().unwrap_or_default())
+    }
+
+    /// The id of the cluster from which this cluster was restored or recovered, and how far its retractions are known.
+    pub fn restored_from(&self) -> Option<(&str, KnownUntil)> {
+        self.ancestry.as_ref().map(|it| (it.cluster.as_str(), it.known_until))
+    }
+
+    /// The keys whose old events the readers of sources must leave out. Only a restore or a recovery adds any.
+    pub fn erased_keys(&self) -> ErasedKeys {
+        self.ancestry.as_ref().map(|it| it.erased_keys.clone()).unwrap_or_default()
     }
 
     /// The position up to which the events of a source are stored; 0 for an unknown source.

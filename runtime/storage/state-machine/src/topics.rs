@@ -7,6 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tidings_types::cell::{Cell, SENDER_PREFIX};
 use tidings_types::credential::TopicPattern;
+use tidings_types::data_kind::DataKind;
 use tidings_types::effect::{CellFilter, OffsetRange};
 use tidings_types::id::TopicId;
 use tidings_types::limits::TOPICS_MAX;
@@ -102,6 +103,7 @@ impl Topics {
     /// Creates a topic. The caller has checked the name and the limit.
     pub(crate) fn create(&mut self, name: TopicName) -> TopicId {
         assert!(self.has_room_for(1), "checked by the caller");
+        debug_assert!(DataKind::of_topic(&name).is_some(), "{name} needs a kind of data");
         let id = TopicId::new(self.last.get() + 1);
         self.last = id;
         let before = Arc::make_mut(&mut self.by_name).insert(name.clone(), id);

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{NodeId, ProducerId, Sequence};
 use tidings_types::layout::command::Command;
@@ -17,7 +17,7 @@ use crate::support_test::{TOPIC, apply, command, with_events};
 fn erase(state: &mut StateMachine, keys: Range<u32>) -> Result<CommandReply, Refused> {
     let keys = keys.map(|key| KeyDigest::of(&key.to_le_bytes())).collect();
     let (scope, through) = (ErasureScope { keys, topics: None }, state.applied());
-    command(state, Command::Erase { scope, through, is_urgent: false })
+    command(state, Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false })
 }
 
 /// Reports for each member whether it has wiped all entries or none. Returns the number of pending erasures.

@@ -9,6 +9,8 @@ mod cluster_flags;
 
 mod backup_text;
 
+mod retracted;
+
 mod new_directory;
 
 mod audit;

@@ -5,7 +5,7 @@
 
 use tidings_core::Input;
 use tidings_log::MemoryDisk;
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
@@ -40,7 +40,10 @@ impl CrashSubject for WipeSubject {
         let keys = [KeyDigest::of(&ERASED.to_le_bytes())].into();
         let (scope, through) =
             (ErasureScope { keys, topics: None }, node.replica().state().applied());
-        execute(&mut node, Command::Erase { scope, through, is_urgent: true })?;
+        execute(
+            &mut node,
+            Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: true },
+        )?;
         wipe(&mut node, disk)?;
         match ending {
             Ending::Closed => node.close(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_replica::Replica;
 use tidings_types::effect::Accepted;
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::id::TopicId;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::{LogIndex, Offset};
@@ -97,7 +97,12 @@ impl Simulation {
             self.erasures.events(&scope, through).map(StoredEvent::place).collect();
         self.stats.erased_events += places.len() as u64;
         self.erasures.requested.extend(places);
-        self.admin.request(AdminRequest::Command(Command::Erase { scope, through, is_urgent }));
+        self.admin.request(AdminRequest::Command(Command::Erase {
+            scope,
+            through,
+            cut: ErasureCut::default(),
+            is_urgent,
+        }));
     }
 
     /// Checks a node after each start, erasure and wipe.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::byte_reader::Malformed;
 pub use super::dead_letter::DeadReason;
 use super::dead_letter::{DeadLetterCount, DeadLetterKey, DeadLetterRow};
-use super::erasure_scope::ErasureScope;
+use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::cell::CellSettings;
 use crate::codec;
@@ -282,6 +282,7 @@ pub enum Command {
         scope: ErasureScope,
         /// The last entry whose events are erased.
         through: LogIndex,
+        cut: ErasureCut,
         /// Whether the nodes wipe their files at once.
         is_urgent: bool,
     },

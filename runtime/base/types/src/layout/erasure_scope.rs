@@ -1,4 +1,4 @@
-//! The keys and the topics of an erasure, as its command and the checkpoints store them.
+//! The keys, the topics and the cut of an erasure, as its command and the checkpoints store them.
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,15 @@ pub struct ErasureScope {
     pub keys: BTreeSet<KeyDigest>,
     /// `None` for all topics.
     pub topics: Option<BTreeSet<TopicId>>,
+}
+
+/// The position of an erasure for the data that has no log index. A restore needs it to spare later data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasureCut {
+    /// The sequence of the last scheduled event that it covers.
+    pub last_scheduled: u64,
+    /// Wall time of the leader, in milliseconds since 1970.
+    pub wall_ms: u64,
 }
 
 impl KeyDigest {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
+pub use tidings_state_machine::ErasedKeys;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
@@ -97,6 +98,14 @@ impl NodeHandle {
         self.catch_up().await?;
         let source = source.to_owned();
         Ok(self.read_state(move |state| state.source_position(&source)).await?)
+    }
+
+    /// The erased keys whose old events a reader must leave out, because a restore has moved its position back.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn erased_keys(&self) -> Result<ErasedKeys, CommandError> {
+        Ok(self.read_state(|state| state.erased_keys()).await?)
     }
 
     /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.

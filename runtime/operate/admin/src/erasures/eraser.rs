@@ -39,7 +39,8 @@ impl Eraser {
     /// If the request is invalid, or this node does not lead.
     pub(super) async fn new(admin: Arc<Admin>, request: EraseRequest) -> Result<Self, EraseError> {
         let (term, state) = leader_state(&admin).await?;
-        let scope = scope_of(&request, &state, admin.node.topic_store())?;
+        let bridges = admin.reports.node().bridges;
+        let scope = scope_of(&request, &state, admin.node.topic_store(), &bridges)?;
         Ok(Self {
             admin,
             request: Arc::new(request),

@@ -9,6 +9,7 @@ use tidings_core::StateEdit;
 use tidings_node::error::{CallError, CommandError, ReadError};
 use tidings_state_machine::StateMachine;
 use tidings_store::{Page, Read, Store};
+use tidings_types::data_kind::DataKind;
 use tidings_types::effect::Refused;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
@@ -35,19 +36,35 @@ const PAGE_STATES: usize = 32;
 type Removals = JoinSet<Result<(), FindError>>;
 
 impl Eraser {
-    /// Takes the rows that the keys had at the moment of the state `cut`.
-    pub(super) async fn take_rows(self: &Arc<Self>, cut: &StateMachine) -> Result<(), FindError> {
+    /// Takes the rows of the keys in the stateful groups. A row has the state and the timers of its key.
+    pub(super) async fn take_all_states(
+        self: &Arc<Self>,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
         for group in stateful_groups(&self.scope, cut) {
             for keys in self.request.keys.chunks(PAGE_STATES) {
                 self.take_states(group.id, keys).await?;
             }
         }
+        Ok(())
+    }
+
+    /// Takes the scheduled events that the keys had at the moment of the state `cut`.
+    pub(super) async fn take_all_scheduled(
+        self: &Arc<Self>,
+        cut: &StateMachine,
+    ) -> Result<(), FindError> {
         for &topic in cut.scheduled().keys() {
             if self.scope.has_topic(topic) {
                 self.take_scheduled(topic, cut).await?;
             }
         }
-        let groups: Vec<_> = cut.groups().filter(|it| 0 < it.n_dead).map(|it| it.id).collect();
+        Ok(())
+    }
+
+    /// Takes the dead letters of the events that the keys had at the moment of the state `cut`.
+    pub(super) async fn take_all_dead_letters(&self, cut: &StateMachine) -> Result<(), FindError> {
+        let groups: Vec<_> = cut.groups().filter(|it| it.n_dead > 0).map(|it| it.id).collect();
         for group in groups {
             self.take_dead_letters(group, cut).await?;
         }
@@ -64,8 +81,11 @@ impl Eraser {
         let mut removals = Removals::new();
         for (key, row) in keys.into_iter().zip(rows) {
             let Some(row) = row.map(Row::parse).transpose().map_err(unreadable)? else { continue };
-            self.count(Found::States(group), usize::from(!row.state.is_empty()));
-            self.count(Found::Timers(group), row.timers.len());
+            self.count(
+                Found::in_group(DataKind::States, group),
+                usize::from(!row.state.is_empty()),
+            );
+            self.count(Found::in_group(DataKind::Timers, group), row.timers.len());
             let (this, edit) = (Arc::clone(self), StateEdit { key, state: None });
             self.start(&mut removals, async move {
                 this.insist(|| this.admin.control.edit_state(group, edit.clone())).await.map(drop)
@@ -88,7 +108,7 @@ impl Eraser {
                 if key.sequence <= cut.last_scheduled_sequence()
                     && self.scope.contains(topic, &event)
                 {
-                    self.count(Found::Scheduled(topic), 1);
+                    self.count(Found::in_topic(DataKind::ScheduledEvents, topic), 1);
                     let (this, cancel) =
                         (Arc::clone(self), Command::CancelScheduled { topic, id, key: Some(key) });
                     self.start(&mut removals, async move { this.run(cancel).await.map(drop) });
@@ -113,7 +133,7 @@ impl Eraser {
                     .is_some_and(|event| self.scope.contains(topic, &event))
                     && cut.topic(topic).is_some_and(|it| offset < it.end)
                 {
-                    self.count(Found::DeadLetters(topic, group), 1);
+                    self.count(Found::in_subscription(DataKind::DeadLetters, topic, group), 1);
                     found.push(key);
                 }
             }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use tidings_node::error::ReadError;
 use tidings_node::handle::reader::StoredEvent;
 use tidings_state_machine::StateMachine;
+use tidings_types::data_kind::DataKind;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::limits::TRACKED_POOL_EVENTS;
 use tidings_types::offset::Offset;
@@ -87,7 +88,9 @@ impl Eraser {
             .retained()
             .filter(|(topic, events)| self.scope.has_topic(*topic) && !events.is_empty());
         for (topic, events) in retained.collect::<Vec<_>>() {
-            self.scan(topic, &[events], |_| self.count(Found::Events(topic), 1)).await?;
+            let kind = state.topic_name(topic).and_then(DataKind::of_topic);
+            let found = Found::in_topic(kind.unwrap_or(DataKind::Events), topic);
+            self.scan(topic, &[events], |_| self.count(found, 1)).await?;
         }
         Ok(())
     }

@@ -2,16 +2,16 @@
 //!
 //! The scope has only topics. A stateful group is selected if the scope has its timer topic.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use tidings_api::EraseRequest;
+use tidings_api::{BridgeInfo, EraseRequest};
 use tidings_node::shared::topic_store::TopicStore;
 use tidings_state_machine::{GroupView, StateMachine};
 use tidings_types::credential::TopicPattern;
 use tidings_types::erasure::{ERASURE_KEYS_MAX, ErasureScope, KeyDigest};
 use tidings_types::id::TopicId;
 use tidings_types::limits::KEY_BYTES_MAX;
-use tidings_types::name::service_of;
+use tidings_types::name::{GroupName, service_of};
 
 use crate::error::{EraseError, FindError};
 
@@ -21,6 +21,7 @@ pub(super) fn scope_of(
     request: &EraseRequest,
     state: &StateMachine,
     broker: Option<&dyn TopicStore>,
+    bridges: &BTreeMap<GroupName, BridgeInfo>,
 ) -> Result<ErasureScope, EraseError> {
     if !(1..=ERASURE_KEYS_MAX).contains(&request.keys.len()) {
         return Err(EraseError::KeyCount { n_keys: request.keys.len() });
@@ -43,7 +44,24 @@ pub(super) fn scope_of(
     let dead_letter_topic =
         |&copy: &TopicId| state.topic_id(&broker?.dead_letter_topic(state.topic_name(copy)?)?);
     topics.append(&mut topics.iter().filter_map(dead_letter_topic).collect());
+    topics.append(&mut refusal_topics(&topics, state, bridges));
     Ok(ErasureScope { keys, topics: Some(topics) })
+}
+
+/// The topics with the reports about rows and messages that may have been meant for the selected topics. That
+/// includes the reports of each bridge that is no longer configured, because its topics are unknown.
+fn refusal_topics(
+    selected: &BTreeSet<TopicId>,
+    state: &StateMachine,
+    bridges: &BTreeMap<GroupName, BridgeInfo>,
+) -> BTreeSet<TopicId> {
+    let feeds_selected = |bridge: &BridgeInfo| {
+        let mut names = selected.iter().filter_map(|&topic| state.topic_name(topic));
+        names.any(|name| bridge.topic.split(", ").any(|pattern| matches(pattern, name.shown())))
+    };
+    let is_concerned = |group: &str| bridges.get(group).is_none_or(feeds_selected);
+    let topics = state.topics().filter(|it| it.name.refusing_bridge().is_some_and(is_concerned));
+    topics.map(|topic| topic.id).collect()
 }
 
 /// The groups whose state is erased.

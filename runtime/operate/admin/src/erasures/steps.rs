@@ -17,7 +17,9 @@ use tidings_node::error::CommandError;
 use tidings_node::handle::control::KeyHold;
 use tidings_state_machine::StateMachine;
 use tidings_types::cron::ScheduleChange;
+use tidings_types::data_kind::DataKind;
 use tidings_types::effect::CommandReply;
+use tidings_types::erasure::ErasureCut;
 use tidings_types::layout::command::Command;
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::millis;
@@ -128,10 +130,17 @@ impl Eraser {
     }
 
     async fn erase(self: &Arc<Self>, cut: &StateMachine) -> Result<LogIndex, FindError> {
+        let command = Command::Erase {
+            scope: self.scope.clone(),
+            through: cut.applied(),
+            cut: ErasureCut {
+                last_scheduled: cut.last_scheduled_sequence(),
+                wall_ms: self.admin.node.wall_ms(),
+            },
+            is_urgent: self.request.wipe_now,
+        };
         self.take_data(cut).await?;
-        let (scope, through) = (self.scope.clone(), cut.applied());
-        let reply =
-            self.run(Command::Erase { scope, through, is_urgent: self.request.wipe_now }).await?;
+        let reply = self.run(command).await?;
         let CommandReply::Erased(index) = reply else { return Err(CommandError::Unknown.into()) };
         // Another leader would have let the keys go on too early.
         self.state().await.map(|_| index)
@@ -139,9 +148,32 @@ impl Eraser {
 
     /// Counts all data besides events. Unless this is a dry run, it removes all that [`Command::Erase`] does not.
     async fn take_data(self: &Arc<Self>, cut: &StateMachine) -> Result<(), FindError> {
-        for (group, topic, _) in cut.requests_in(&self.scope) {
-            self.count(Found::Requests(topic, group), 1);
+        for &kind in DataKind::ALL {
+            match kind {
+                DataKind::Schedules => self.take_schedules(cut).await?,
+                DataKind::ScheduledEvents => self.take_all_scheduled(cut).await?,
+                DataKind::DeadLetters => self.take_all_dead_letters(cut).await?,
+                DataKind::States => self.take_all_states(cut).await?,
+                DataKind::Requests => {
+                    for (group, topic, _) in cut.requests_in(&self.scope) {
+                        self.count(Found::in_subscription(kind, topic, group), 1);
+                    }
+                }
+                // The command hides the first three and clears the fourth. The cut has settled the fifth, timers
+                // leave with their states, and audit records have no keys.
+                DataKind::Events
+                | DataKind::TimerEvents
+                | DataKind::RefusalReports
+                | DataKind::ErrorTexts
+                | DataKind::UnhandledEvents
+                | DataKind::Timers
+                | DataKind::AuditRecords => {}
+            }
         }
+        Ok(())
+    }
+
+    async fn take_schedules(&self, cut: &StateMachine) -> Result<(), FindError> {
         for (name, schedule) in cut.cron_schedules() {
             let definition = &schedule.definition;
             // The schedule of a service is a part of its code.
@@ -149,13 +181,13 @@ impl Eraser {
                 && self.scope.has_topic(definition.topic)
                 && self.request.keys.contains(&definition.event.key)
             {
-                self.count(Found::Schedules(definition.topic), 1);
+                self.count(Found::in_topic(DataKind::Schedules, definition.topic), 1);
                 if !self.request.dry_run {
                     self.run(ScheduleChange::Remove { name: name.clone() }.into()).await?;
                 }
             }
         }
-        self.take_rows(cut).await
+        Ok(())
     }
 
     fn counts_events(&self) -> bool {
@@ -163,9 +195,9 @@ impl Eraser {
     }
 
     fn count_unhandled(&self, unhandled: &Unhandled) {
-        unhandled
-            .iter()
-            .for_each(|&(group, topic, _)| self.count(Found::Unhandled(topic, group), 1));
+        for &(group, topic, _) in unhandled {
+            self.count(Found::in_subscription(DataKind::UnhandledEvents, topic, group), 1);
+        }
     }
 
     fn refusal(&self, unhandled: &Unhandled) -> EraseError {

@@ -7,7 +7,9 @@ use axum::http::header::CONTENT_TYPE;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use tidings_api::routes::{ExportEntries, ExportEvents, ExportRows, ExportState};
+use tidings_api::routes::{
+    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
+};
 use tidings_api::{BINARY, ExportStateQuery};
 use tidings_node::handle::CommitMark;
 use tidings_types::id::TopicId;
@@ -43,6 +45,10 @@ pub(crate) async fn entries(api: Api, call: Call<ExportEntries>) -> ApiResult {
     demand_cluster(&api, &call.query.cluster)?;
     let indexes = LogIndex::new(call.query.first)..=LogIndex::new(call.query.last);
     binary(api.handle().reader().export_entries(indexes).await?.into())
+}
+
+pub(crate) async fn retractions(api: Api, _: Call<ExportRetractions>) -> ApiResult {
+    binary(api.handle().export_retractions().await?.into())
 }
 
 fn demand_cluster(api: &Api, cluster: &str) -> Result<(), Problem> {

@@ -137,10 +137,10 @@ fn allowed(route: Route) -> &'static str {
         | PauseGroup | ResumeGroup | Seek | Unsubscribe | ForgetType | Retry | SetState
         | RemoveState | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard
         | RestartService => "owner",
-        ExportState | ExportEvents | ExportRows | ExportEntries | Erase | SetSchedule
-        | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential | ShowCredential
-        | RevokeCredential | SetPermissions | RotateCredential | DrainNode | RemoveNodes
-        | ContinueWithout | AdvanceTime => "",
+        ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
+        | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
+        | ShowCredential | RevokeCredential | SetPermissions | RotateCredential | DrainNode
+        | RemoveNodes | ContinueWithout | AdvanceTime => "",
     }
 }
 

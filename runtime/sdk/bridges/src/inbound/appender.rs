@@ -8,7 +8,7 @@ use std::time::Duration;
 use tidings_cloudevents::{Binding, Fields};
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
-use tidings_node::handle::sources::{Destination, SourceBatch};
+use tidings_node::handle::sources::{Destination, ErasedKeys, SourceBatch};
 use tidings_node::telemetry::spans::PublishSpans;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
@@ -36,6 +36,7 @@ pub(super) struct Appender<'a> {
     topic: TopicId,
     shared: Option<SharedTopic>,
     bookmarks: Bookmarks,
+    erased: ErasedKeys,
     /// The number of commits so far, which is the position of the source in the log.
     n_commits: u64,
     uncommitted: Uncommitted,
@@ -79,7 +80,17 @@ impl<'a> Appender<'a> {
             let bookmarks =
                 Bookmarks::decode(&bridge.config.read, R::HAS_ORDERED_TIMES, &source.bookmarks)?;
             let (n_commits, uncommitted) = (source.position, Uncommitted::after(source.position));
-            return Ok(Self { bridge, node, topic, shared, bookmarks, n_commits, uncommitted });
+            let erased = node.erased_keys().await?;
+            return Ok(Self {
+                bridge,
+                node,
+                topic,
+                shared,
+                bookmarks,
+                erased,
+                n_commits,
+                uncommitted,
+            });
         }
     }
 
@@ -150,7 +161,10 @@ impl<'a> Appender<'a> {
         }
         for (n_stored, mut received) in (1..).zip(events).skip(self.bookmarks.n_stored(message)) {
             self.shared.iter().for_each(|shared| shared.admit(message, &mut received));
+            let key = received.fields.key.as_bytes();
+            let is_erased = self.erased.covers(&self.bridge.config.topic, key, message.time_ms);
             match received.check() {
+                _ if is_erased => {}
                 Ok(()) => self.push_event(received, stamp).await?,
                 Err(reason) => self.push_refused(&received, &reason).await?,
             }
@@ -203,7 +217,7 @@ impl<'a> Appender<'a> {
             (self.node.publisher(), [0; ID_BYTES], self.node.wall_ms());
         let topic = publisher.topic(&self.bridge.refused_topic()).await?;
         let report = refusal::report(position, reason, fields).to_string();
-        let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report);
+        let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, fields);
         self.push(topic, (&event, DuplicateCheck::Off)).await?;
         Ok(topic)
     }

@@ -8,7 +8,7 @@ use tidings_types::id::TopicId;
 
 use crate::broker::Bridge;
 use crate::message::{Message, Received};
-use crate::refusal::REFUSED_BYTES_MAX;
+use crate::refusal::{self, REFUSED_BYTES_MAX};
 
 /// Event type for the whole payload of a refused message, if its report has only the start.
 const REFUSED_PAYLOAD_KIND: &str = "tidings.refused_payload.v1";
@@ -54,12 +54,13 @@ pub(super) async fn check_schemas(
 }
 
 /// The event that keeps a payload which is too long for its report, if it fits. The broker may have no other copy.
+/// It follows its report, and has the same key.
 pub(super) fn kept_payload<'a>(
     received: &'a Received,
     id: &'a str,
     time_ms: u64,
 ) -> Option<NewEvent<'a>> {
-    let (key, payload) = (received.position.as_bytes(), &received.fields.payload);
+    let (key, payload) = (refusal::key_of(&received.fields), &received.fields.payload);
     let event = NewEvent { id, kind: REFUSED_PAYLOAD_KIND, key, time_ms, headers: b"", payload };
     (REFUSED_BYTES_MAX < payload.len() && event.check().is_ok()).then_some(event)
 }

@@ -137,7 +137,7 @@ pub(crate) async fn refuse(
     let Received { position, fields, .. } = received;
     let payload = refusal::report(position, reason, fields).to_string();
     let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
-    let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload);
+    let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload, fields);
     publisher.publish_all(topic, &[event], &[]).await?;
     bridge.status.refused();
     warn!(bridge = bridge.name, position, reason, "message cannot become an event");

@@ -27,11 +27,18 @@ pub(super) async fn build(
 ) -> Result<SourceBatch, Failure> {
     let topics = check(outbox, node, rows).await?;
     let mut batch = SourceBatch::after(published);
+    let erased = node.erased_keys().await?;
+    let is_erased = |row: &Row| row.is_erased(&erased);
     for row in &*rows {
+        if is_erased(row) {
+            batch.end_at(row.position, BTreeMap::new());
+            continue;
+        }
         let fits = if let Some(report) = row.report() {
             let topic = node.publisher().topic(&outbox.refused_topic).await?;
             let (id, headers) = (position_text(row.position), &row.report_headers());
-            let event = NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report) };
+            let event =
+                NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             let destination = Destination { topic, is_scheduled: false };
             batch.push(row.position, destination, (&event, DuplicateCheck::Off))
         } else {
@@ -43,7 +50,7 @@ pub(super) async fn build(
             break;
         }
     }
-    rows.retain(|row| row.position <= batch.through());
+    rows.retain(|row| row.position <= batch.through() && !is_erased(row));
     Ok(batch)
 }
 

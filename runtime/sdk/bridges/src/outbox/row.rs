@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tidings_cloudevents::Fields;
 use tidings_config::quantity::TIME_MS_MAX;
+use tidings_node::handle::sources::ErasedKeys;
 use tidings_types::event::{BadEvent, NewEvent};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::headers;
@@ -75,6 +76,12 @@ impl Row {
 
     pub(super) fn event(&self) -> NewEvent<'_> {
         self.fields.as_new(0)
+    }
+
+    /// Whether the row is older than an erasure of its key. Its position is the time in microseconds at which a relay
+    /// has collected it.
+    pub(super) fn is_erased(&self, erased: &ErasedKeys) -> bool {
+        erased.covers(&self.topic, self.fields.key.as_bytes(), self.position / 1_000)
     }
 
     pub(super) fn headers(&self) -> Vec<(&str, &str)> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::ScheduleChange;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::erasure::Erasure;
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
@@ -219,8 +220,9 @@ fn execute(
             state.join_cells(settings, seed, effects).map(|()| CommandReply::Done)
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
-        Command::Erase { scope, through, is_urgent } => {
-            erase::erase(state, (scope, through), is_urgent, effects)
+        Command::Erase { scope, through, cut, is_urgent } => {
+            let (index, ts_ms) = (state.applied, state.ts_ms);
+            erase::erase(state, Erasure { index, through, cut, scope, ts_ms, is_urgent }, effects)
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
         Command::SetRetention { topic, retention } => {

@@ -47,32 +47,52 @@ pub(super) fn skip(
     CommandReply::Done
 }
 
-/// Records an erasure of the events up to the entry `through`.
+/// Records the erasure of the current entry.
 ///
 /// # Errors
-/// If that entry is not an earlier one, or too many erasures are pending.
+/// If it does not end at an earlier entry, or too many erasures are pending.
 pub(super) fn erase(
     state: &mut StateMachine,
-    (scope, through): (ErasureScope, LogIndex),
-    is_urgent: bool,
+    erasure: Erasure,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let (index, ts_ms) = (state.applied, state.ts_ms);
-    if index <= through {
+    if erasure.through >= erasure.index {
         return Err(Refused::Malformed);
     }
-    state.erasures.check_room(&scope)?;
-    for (group, topic, offset) in state.redriven_in(&scope) {
+    state.erasures.check_room(&erasure.scope)?;
+    drop_redriven(state, &erasure.scope, effects);
+    drop_requests(state, &erasure.scope, erasure.through);
+    let erasure = Arc::new(erasure);
+    state.erasures.add(Arc::clone(&erasure));
+    effects.push(Effect::Erased(erasure));
+    Ok(CommandReply::Erased(state.applied))
+}
+
+/// Settles the redriven events of these keys and topics, and returns their number.
+pub(super) fn drop_redriven(
+    state: &mut StateMachine,
+    scope: &ErasureScope,
+    effects: &mut Vec<Effect>,
+) -> usize {
+    let redriven = state.redriven_in(scope);
+    for &(group, topic, offset) in &redriven {
         let found = group_mut(&mut state.groups, group).expect("it has the event");
         found.drop_redriven(topic, offset, &mut state.quota);
         effects.push(settled(group, topic, offset, false));
     }
-    let requests = state.requests.in_scope(&scope).filter(|(_, it)| it.appended_at <= through);
-    for position in requests.map(|(position, _)| position).collect::<Vec<_>>() {
+    redriven.len()
+}
+
+/// Deletes the requests of these keys and topics up to the entry `through`, and returns their number.
+pub(super) fn drop_requests(
+    state: &mut StateMachine,
+    scope: &ErasureScope,
+    through: LogIndex,
+) -> usize {
+    let requests = state.requests.in_scope(scope).filter(|(_, it)| it.appended_at <= through);
+    let positions: Vec<_> = requests.map(|(position, _)| position).collect();
+    for &position in &positions {
         state.requests.remove(position);
     }
-    let erasure = Arc::new(Erasure { index, through, scope, ts_ms, is_urgent });
-    state.erasures.add(Arc::clone(&erasure));
-    effects.push(Effect::Erased(erasure));
-    Ok(CommandReply::Erased(index))
+    positions.len()
 }

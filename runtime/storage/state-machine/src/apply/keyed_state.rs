@@ -104,7 +104,7 @@ fn handles_any(state: &StateMachine, group: GroupId, records: &Records) -> bool 
 }
 
 /// Writes a row, and keeps the index of timers in step. A timer that has fired stays out of the index.
-fn write_row(
+pub(super) fn write_row(
     (group, key): (GroupId, Bytes),
     RowWrite { old_timers, row, .. }: RowWrite,
     timers: &[RowTimer],

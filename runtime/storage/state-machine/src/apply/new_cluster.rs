@@ -6,7 +6,8 @@ use tidings_types::effect::Effect;
 use tidings_types::offset::GroupEpoch;
 
 use super::purge::remove_group;
-use crate::ancestry::{Ancestry, first_epoch};
+use crate::ancestry::{Ancestry, KnownUntil, first_epoch};
+use crate::erased_keys::ErasedKeys;
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -26,7 +27,14 @@ impl StateMachine {
             self.groups.values().map(|it| it.epoch).fold(self.first_epoch(), GroupEpoch::max);
         let first_epoch = first_epoch(highest, wall_ms);
         let ends = self.topics.iter().map(|(id, topic)| (id, topic.end)).collect();
-        self.ancestry = Some(Arc::new(Ancestry { cluster: lost.to_owned(), ends, first_epoch }));
+        self.ancestry = Some(Arc::new(Ancestry {
+            cluster: lost.to_owned(),
+            ends,
+            first_epoch,
+            began_ms: self.ts_ms,
+            known_until: KnownUntil::default(),
+            erased_keys: ErasedKeys::default(),
+        }));
         (self.nodes, self.instances, self.producers, self.purge_points) = Default::default();
         self.topics.fork_lineages(wall_ms);
         self.erasures.by_node.clear();

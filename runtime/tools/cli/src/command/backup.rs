@@ -11,11 +11,15 @@ use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
-use tidings::api::routes::{ExportEntries, ExportEvents, ExportRows, ExportState};
+use tidings::api::routes::{
+    ExportEntries, ExportEvents, ExportRetractions, ExportRows, ExportState,
+};
 use tidings::api::{
     ExportEntriesQuery, ExportEventsQuery, ExportRowsQuery, ExportStateQuery, Request, time_text,
 };
-use tidings_backup::{BackupError, BackupOptions, Exported, Listed, Source, Summary, create};
+use tidings_backup::{
+    BackupError, BackupOptions, EXPORTS, Exported, Listed, Source, Summary, add_export, create,
+};
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -70,12 +74,20 @@ enum Command {
     Ls { dir: PathBuf },
     /// Read every byte of the backups in a directory; exit with 1 if one is damaged or none is complete
     Check { dir: PathBuf },
+    /// Save the erasures and revocations so far, so that a restore of an older backup does not undo them
+    ///
+    /// An export is small, and can be made while a backup runs. It has digests instead of keys and secrets.
+    Export {
+        /// Directory with the backups of this cluster, or any directory for `tidings restore --exports`
+        dir: PathBuf,
+    },
 }
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let dir = match args.command {
         Some(Command::Ls { dir }) => return list(context, &dir, false),
         Some(Command::Check { dir }) => return list(context, &dir, true),
+        Some(Command::Export { dir }) => return export(context, &dir),
         None => args.dir.expect("it is required without a subcommand"),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -99,6 +111,32 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     output.hint(&format!("copied {}, removed {removed}", show_rounded_size(created.copied_bytes)));
     output
         .next_here(&[&format!("tidings backup check {}", shell_quote(&dir.display().to_string()))]);
+    Ok(())
+}
+
+fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut source = Cluster { client: context.client()?, runtime, rate: 0, next_at: None };
+    let bytes = source.get(&ExportRetractions::request())?;
+    let folder = dir.join(EXPORTS);
+    let added = RealDisk::open(&folder)
+        .map_err(BackupError::from)
+        .and_then(|disk| add_export(&disk, &bytes));
+    let exported = added.map_err(|error| failure(&folder, &error))?;
+    let time = time_text(exported.wall_ms);
+    let (n_erasures, n_credentials) = (exported.n_erasures(), exported.n_credentials());
+    let result = json!({"time": time, "erasures": n_erasures, "credentials": n_credentials});
+    context.output.one(&result, |_| {
+        format!(
+            "the erasures and revocations until {time} are exported to {}: {}, {}",
+            folder.display(),
+            count_noun(n_erasures as u64, "recent erasure"),
+            count_noun(n_credentials as u64, "valid credential"),
+        )
+    })?;
+    context.output.hint(
+        "a restore from this directory applies them; any other restore needs it as --exports",
+    );
     Ok(())
 }
 
@@ -169,6 +207,13 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             let (what, help) = (errors.join("\n"), help.to_owned());
             return Err(CliError::Node { exit: 1, code: "T0622", what, help });
         }
+    }
+    let exports = backups.exports().map_err(|error| failure(dir, &error))?;
+    let times: Result<Vec<_>, _> =
+        exports.into_iter().map(|export| export.content.map(|it| it.wall_ms)).collect();
+    if let Some(newest_ms) = times.map_err(|error| failure(dir, &error))?.into_iter().max() {
+        let time = time_text(newest_ms);
+        output.hint(&format!("the newest export of erasures and revocations is of {time}"));
     }
     output.next_here(&[&format!(
         "tidings restore {} --data NEW",

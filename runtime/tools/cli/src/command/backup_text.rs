@@ -24,6 +24,16 @@ pub(crate) fn summary_text(summary: &Summary) -> String {
     )
 }
 
+/// Says from when on a restored or recovered cluster does not know what its lost cluster has retracted.
+pub(crate) fn known_until_text(erasures: &str, revocations: &str) -> String {
+    if erasures == revocations {
+        return format!("knows no erasures and revocations after {erasures}");
+    }
+    format!(
+        "lacks some erasures after {erasures}, and knows no erasures and revocations after {revocations}"
+    )
+}
+
 /// Runs work that reports its bytes to a progress bar.
 pub(crate) fn with_bar<T>(output: &Output, work: impl FnOnce(Progress<'_>) -> T) -> T {
     let bar = progress::bytes(output, Some(0));
@@ -68,9 +78,16 @@ pub(crate) fn failure(dir: &Path, error: &BackupError) -> CliError {
         BackupError::OtherCluster { .. } | BackupError::IsDataDirectory => {
             "choose a new directory; a restored or recovered cluster is a new cluster"
         }
+        BackupError::NothingOfCluster { .. } | BackupError::ForeignExport { .. } => {
+            "with --exports, name a directory that `tidings backup` or `tidings backup export` has written for that cluster"
+        }
+        BackupError::DamagedExport { .. } => {
+            "copy the file back from another copy of the directory"
+        }
         BackupError::TooSlow { .. } => "raise --rate, or give that topic a longer retention",
         BackupError::RowsTooSlow => "try again with a higher --rate",
         BackupError::MissingEvents { .. }
+        | BackupError::NotErasable { .. }
         | BackupError::Store(_)
         | BackupError::Read(_)
         | BackupError::Replay(_) => "use another node, or restore a backup",

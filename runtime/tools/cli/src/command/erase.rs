@@ -23,11 +23,14 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// More topics or groups are only counted.
 const NAMED_MAX: usize = 10;
+/// Until the next backup, only an export keeps a restore from undoing the erasure.
+const EXPORT: &str = "tidings backup export DIR";
 
 /// Erase the events, dead letters, replies and state of keys, such as a customer's
 ///
 /// Once the command has answered, no read returns the data. Each node then wipes the bytes from its files, by default
-/// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data.
+/// within an hour. Offsets stay, and later events of the keys are ordinary. Older backups still have the data;
+/// after `tidings backup export`, their restore leaves it out.
 /// Without --topic and --group, the keys are erased everywhere.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -102,11 +105,12 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         await_wipe(client, output, erased.id).await?;
         output
             .hint("all nodes have wiped the bytes from their files; older backups still have them");
+        output.next(&[EXPORT]);
     } else if let Some(time) = &erased.wipe_by {
         output.hint(&format!(
             "the nodes wipe the bytes from their files by {time}; older backups keep them"
         ));
-        output.next(&["tidings erase --pending"]);
+        output.next(&["tidings erase --pending", EXPORT]);
     } else if !discard_unhandled && erased.found.iter().any(|it| it.kind == "unhandled_events") {
         output.hint(
             "the unhandled events would refuse the erasure, unless you add --discard-unhandled",

@@ -13,7 +13,7 @@ use tidings_command::output::{count, shell_quote, table};
 use tidings_log::RealDisk;
 
 use crate::command::backup_text::{failure, summary_text};
-use crate::command::new_directory;
+use crate::command::{new_directory, retracted};
 
 /// Make a new cluster from one surviving data directory, after most nodes are lost for good
 ///
@@ -30,11 +30,14 @@ pub(crate) struct Args {
     /// Only show what the survivor has, to compare it with other survivors
     #[arg(long)]
     dry_run: bool,
+    /// A directory with exports or backups, for the erasures and revocations that the survivor has missed; can be repeated
+    #[arg(long, value_name = "DIR")]
+    exports: Vec<PathBuf>,
 }
 
 pub(crate) fn run(
     context: &Context,
-    Args { survivor: dir, data, dry_run }: Args,
+    Args { survivor: dir, data, dry_run, exports }: Args,
 ) -> Result<(), CliError> {
     let opened = RealDisk::open_read_only(&dir)
         .map_err(Into::into)
@@ -47,13 +50,14 @@ pub(crate) fn run(
                 .to_owned();
         return Err(CliError::Usage { what, help: "choose another --data" });
     }
+    let others = retracted::open_others(&exports, &dir)?;
     let recover = |data| {
         new_directory::create(context, (&dir, data), |new, progress| {
-            survivor.recover(new, progress)
+            survivor.recover(&others, new, progress)
         })
     };
-    let cluster =
-        data.as_deref().map(recover).transpose()?.map(|(cluster, ())| cluster.to_string());
+    let (cluster, retracted) = data.as_deref().map(recover).transpose()?.unzip();
+    let cluster = cluster.map(|cluster| cluster.to_string());
     let ends: BTreeMap<_, _> =
         survivor.topics().map(|topic| (topic.name.to_string(), topic.end.get())).collect();
     let result = json!({
@@ -62,14 +66,19 @@ pub(crate) fn run(
         "uncommitted_entries": survivor.n_uncommitted, "newest_event": survivor.newest_stored_ms.map(time_text),
         "is_torn": survivor.is_torn, "halt_reason": survivor.halt_reason,
         "content": survivor.summary(), "ends": ends, "cluster": cluster,
+        "retracted": retracted.as_ref().map(retracted::to_json),
     });
-    let done = data
-        .as_ref()
-        .zip(cluster)
-        .map(|(data, id)| format!("\n\nrecovered in {}, as the new cluster {id}", data.display()));
+    let done = data.as_ref().zip(cluster.zip(retracted.as_ref().map(retracted::describe))).map(
+        |(data, (id, applied))| {
+            format!("\n\nrecovered in {}, as the new cluster {id}\n{applied}", data.display())
+        },
+    );
     context
         .output
         .one(&result, |_| describe(&survivor, &ends) + done.as_deref().unwrap_or_default())?;
+    if let Some(retracted) = &retracted {
+        retracted::warn_of_unusable(&context.output, retracted);
+    }
     match data {
         Some(data) => new_directory::explain(context, &data, &survivor.summary()),
         None => {

@@ -4,17 +4,18 @@ use std::path::PathBuf;
 
 use serde_json::json;
 use tidings::api::time_text;
-use tidings_backup::restore;
+use tidings_backup::{Restored, restore};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
 use tidings_log::RealDisk;
 
 use crate::command::backup_text::{backups_in, failure, summary_text};
-use crate::command::new_directory;
+use crate::command::{new_directory, retracted};
 
 /// Make the data directory of a new cluster from a backup
 ///
 /// The new cluster has one node and a new id, so that it refuses the old nodes. It can grow like any lone node.
+/// The erasures and revocations of newer backups and of exports stay in force.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Directory that `tidings backup` has written
@@ -25,27 +26,37 @@ pub(crate) struct Args {
     /// Number of the backup, as in `tidings backup ls`; by default the newest complete one
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u32>,
+    /// A further directory with exports or newer backups, whose erasures and revocations apply; can be repeated
+    #[arg(long, value_name = "DIR")]
+    exports: Vec<PathBuf>,
 }
 
-pub(crate) fn run(context: &Context, Args { dir, data, backup }: Args) -> Result<(), CliError> {
+pub(crate) fn run(
+    context: &Context,
+    Args { dir, data, backup, exports }: Args,
+) -> Result<(), CliError> {
     let backups = backups_in(&dir, RealDisk::open_read_only(&dir))?;
     let number =
         backup.map_or_else(|| backups.newest(), Ok).map_err(|error| failure(&dir, &error))?;
-    let (cluster, (time_ms, summary)) =
+    let others = retracted::open_others(&exports, &dir)?;
+    let (cluster, Restored { time_ms, summary, retracted }) =
         new_directory::create(context, (&dir, &data), |new, progress| {
-            restore(&backups, number, new, progress)
+            restore(&backups, number, &others, new, progress)
         })?;
     let (time, shown) = (time_text(time_ms), data.display());
     let result = json!({
         "backup": number, "time": time, "content": summary, "cluster": cluster.to_string(), "data_dir": shown.to_string(),
+        "retracted": retracted::to_json(&retracted),
     });
     context.output.one(&result, |_| {
         format!(
             "backup {number} of {time} is restored in {shown}, as the new cluster {cluster}\n{}\n\
-             Events that were published after that time are lost. Events that were handled after it are handled again.",
-            summary_text(&summary)
+             Events that were published after that time are lost. Events that were handled after it are handled again.\n{}",
+            summary_text(&summary),
+ retracted::describe(&retracted)
         )
     })?;
+    retracted::warn_of_unusable(&context.output, &retracted);
     new_directory::explain(context, &data, &summary);
     Ok(())
 }

@@ -11,6 +11,7 @@ use tidings_command::output::{count, count_noun};
 use tidings_config::quantity::{show_duration, show_size};
 use tidings_node::shared::bridge_status::bridge_name;
 
+use crate::command::backup_text::known_until_text;
 use crate::command::instance::instances_table;
 use crate::command::node::nodes_table;
 
@@ -115,6 +116,11 @@ fn show(status: &StatusInfo) -> String {
         ),
     ];
     lines.extend(status.cell.as_ref().map(cell_line));
+    if let Some(restored) = &status.restored {
+        let known =
+            known_until_text(&restored.erasures_known_until, &restored.revocations_known_until);
+        lines.push(format!("  restored from cluster {}; {known}", restored.from_cluster));
+    }
     let own = status.nodes.iter().find(|it| it.name == *node);
     if let Some(address) = own.and_then(|it| it.instances_address.as_ref()) {
         lines.push(format!("  admits   instances on {address}"));

@@ -7,7 +7,7 @@ use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::error::{EraseError, FindError};
 use tidings_admin::{Admin, DeadLetterSelection, NodeInternals};
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 use tidings_types::layout::command::Command;
 use tokio::time::sleep;
 
@@ -46,8 +46,8 @@ async fn found(leader: &TestNode, key: &str) -> Vec<String> {
 /// The data that [`fill`] gives a key.
 const FILLED: [&str; 7] = [
     "2 events commands",
-    "1 events tidings.timers.accounts",
     "1 events counts",
+    "1 timer_events tidings.timers.accounts",
     "1 scheduled_events commands",
     "1 dead_letters commands",
     "1 states accounts",
@@ -179,7 +179,15 @@ async fn the_leader_delivers_no_copy_of_an_erased_event() {
         .unwrap();
     let through = node.handle().read_state(|state| state.applied()).await.unwrap();
     node.publish(told("ann", [note("new")])).await;
-    node.handle().run(Command::Erase { scope: scope(), through, is_urgent: false }).await.unwrap();
+    node.handle()
+        .run(Command::Erase {
+            scope: scope(),
+            through,
+            cut: ErasureCut::default(),
+            is_urgent: false,
+        })
+        .await
+        .unwrap();
     node.admin().resume(&group()).await.unwrap();
     node.wait_until_settled("accounts").await;
     assert_eq!(node.state::<Accounts>("ann").await, lines(&["new"]));

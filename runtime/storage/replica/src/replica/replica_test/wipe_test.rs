@@ -1,7 +1,7 @@
 //! Wipes on a quiet cluster: with a node that was down, with a replaced tail, and with an old copy of a directory.
 
 use tidings_log::{ArchiveFile, DiskSpace};
-use tidings_types::erasure::{ErasureScope, KeyDigest};
+use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
 
 use super::snapshot_test::purge;
 use super::*;
@@ -40,7 +40,13 @@ fn world_with_secret(voters: &[u32]) -> World {
 fn erase(world: &mut World, is_urgent: bool) {
     let scope = ErasureScope { keys: [KeyDigest::of(b"ada")].into(), topics: None };
     let through = world.replica(world.leader().unwrap()).state().applied();
-    propose(world, command(Token::new(2), Command::Erase { scope, through, is_urgent }));
+    propose(
+        world,
+        command(
+            Token::new(2),
+            Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent },
+        ),
+    );
 }
 
 fn n_pending(world: &World) -> usize {

@@ -1,0 +1,74 @@
+//! The keys that a lost cluster has erased after the state from which this cluster comes.
+//!
+//! Outboxes and brokers still have the events of that time, and this cluster reads them again. The positions that the
+//! lost cluster had reached there are unknown, so an event is judged by the time at which its source has stored it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::codec;
+use tidings_types::erasure::{Erasure, KeyDigest};
+use tidings_types::id::TopicId;
+use tidings_types::name::TopicName;
+
+/// The room in the replicated state: about 200,000 keys.
+pub(crate) const ERASED_KEYS_BYTES_MAX: usize = 4 << 20;
+/// A digest, and the number of its erasure.
+const KEY_BYTES: usize = size_of::<KeyDigest>() + size_of::<u32>();
+
+/// The erased keys whose old events must not enter a restored cluster again. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasedKeys {
+    /// Each key with the index of its reach. A key can have been erased several times.
+    keys: Arc<BTreeSet<(KeyDigest, u32)>>,
+    reaches: Arc<Vec<Reach>>,
+    n_bytes: usize,
+}
+
+/// Where an erasure applies, and up to when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Reach {
+    /// `None` for all topics. Ids would not do, because this cluster gives its new topics other ids.
+    topics: Option<BTreeSet<TopicName>>,
+    wall_ms: u64,
+}
+
+impl ErasedKeys {
+    /// Whether an event for this topic was erased, if its source has stored it at this wall time in milliseconds.
+    pub fn covers(&self, topic: &str, key: &[u8], stored_ms: u64) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let key = KeyDigest::of(key);
+        let of_key = self.keys.range((key, 0)..=(key, u32::MAX));
+        of_key.filter_map(|&(_, idx)| self.reaches.get(idx as usize)).any(|reach| {
+            stored_ms <= reach.wall_ms
+                && reach.topics.as_ref().is_none_or(|topics| topics.contains(topic))
+        })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Adds the keys of an erasure, whose topics have these names. Returns `false` if there is no room for them.
+    pub(crate) fn add(&mut self, erasure: &Erasure, names: &BTreeMap<TopicId, TopicName>) -> bool {
+        let named = |topics: &BTreeSet<TopicId>| {
+            topics.iter().filter_map(|topic| names.get(topic)).cloned().collect()
+        };
+        let reach = Reach {
+            topics: erasure.scope.topics.as_ref().map(named),
+            wall_ms: erasure.cut.wall_ms,
+        };
+        let n_bytes = codec::encoded_bytes(&reach) + erasure.scope.keys.len() * KEY_BYTES;
+        if self.n_bytes + n_bytes > ERASED_KEYS_BYTES_MAX {
+            return false;
+        }
+        let idx = self.reaches.len() as u32;
+        Arc::make_mut(&mut self.keys).extend(erasure.scope.keys.iter().map(|&key| (key, idx)));
+        Arc::make_mut(&mut self.reaches).push(reach);
+        self.n_bytes += n_bytes;
+        true
+    }
+}
