@@ -1,6 +1,6 @@
 //! After an erasure, a marker is in no response, in no file of any node, and in no new backup.
 
-mod file_search;
+pub(crate) mod file_search;
 
 use std::collections::BTreeSet;
 use std::thread::sleep;

@@ -37,6 +37,7 @@ mod compaction;
 mod compression;
 mod consumers;
 mod dashboard;
+mod data_kinds;
 mod dependencies;
 mod deployment;
 mod disk_faults;

@@ -11,7 +11,7 @@ const PAGE_BYTES: usize = 4_096;
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// The entries of a directory that contain the marker, each with the form: `log raw`, `log lz4`, `archive zstd`.
-pub(super) fn places(dir: &Path, marker: &str) -> BTreeSet<String> {
+pub(crate) fn places(dir: &Path, marker: &str) -> BTreeSet<String> {
     let mut places = BTreeSet::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let forms = forms_in(&entry.path(), marker).into_iter();

@@ -37,6 +37,7 @@ use tidings::axum::http::StatusCode;
 use tidings::axum::routing::post;
 use tidings::axum::{Router, extract};
 use tidings::prelude::*;
+use tidings_bridges::Bridges;
 use tidings_config::load::{Options, load};
 use tidings_types::seam::noise;
 
@@ -93,7 +94,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,
         "carts" => node.service(|| carts::Carts),
         "cases" => cases::add_to(node),
-        "customers" => node.service(|| customers::Customers),
+        "customers" => node.service(|| customers::Customers).bridges()?,
         "ledger" => ledger::add_to(node)?,
         "marks" => marks::add_to(node)?,
         "marks-and-clock" => marks::add_to(node.service(|| marks::Clock))?,
