@@ -413,7 +413,7 @@ pub struct WebhookConfig {
     /// The topics whose events are sent: names, or prefixes that end in `*`.
     #[serde(with = "value")]
     pub topics: Vec<String>,
-    /// Only events of these types are sent; empty: all types.
+    /// Only these events are sent, each as `TYPE` or `TYPE in TOPIC`; empty: all types.
     #[serde(with = "value")]
     pub types: Vec<String>,
     #[serde(with = "value")]
@@ -441,6 +441,16 @@ pub struct WebhookConfig {
     /// Further headers of each request.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Secret>,
+}
+
+impl WebhookConfig {
+    /// Each entry of `types`: its type, and the topic or pattern to which it is limited.
+    pub fn types_with_topics(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        self.types.iter().map(|entry| match entry.split_once(" in ") {
+            Some((kind, topic)) => (kind, Some(topic)),
+            None => (entry.as_str(), None),
+        })
+    }
 }
 
 /// The first event that a new webhook sends.

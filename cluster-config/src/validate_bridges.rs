@@ -82,9 +82,20 @@ fn validate_webhook(webhook: &WebhookConfig, check: Check<'_>) {
     let is_url = matches!(webhook.url.expose().split_once("://"), Some(("http" | "https", _)));
     check("url", is_url, "must be a URL such as https://example.com/hooks".to_owned());
     validate_topics(&webhook.topics, check);
-    for kind in &webhook.types {
-        let reason = format!("{kind:?} is not an event type such as order.paid.v1");
+    for (kind, topic) in webhook.types_with_topics() {
+        let reason = format!(
+            "{kind:?} is not an event type such as \"order.paid.v1\" or \"order.paid.v1 in orders\""
+        );
         check("types", is_type(kind) && !kind.contains('*'), reason);
+        if let Some(topic) = topic {
+            let is_listed = topic.parse::<TopicPattern>().is_ok()
+                && webhook.topics.iter().any(|listed| TopicPattern::text_includes(listed, topic));
+            check(
+                "types",
+                is_listed,
+                format!("the topic {topic:?} of {kind} is not among `topics`"),
+            );
+        }
     }
     let reason = "set either secret or secret_file; `tidings webhook secret` makes a secret";
     check("secret", is_one_set(&webhook.secret, &webhook.secret_file), reason.to_owned());

@@ -81,6 +81,7 @@ fn standardwebhooks_1_4_2_verifies_json_binary_data_and_a_rotation_over_https() 
                 (&request["verified"], &request["event"][member]),
                 (&json!(verified), &data)
             );
+            assert_eq!(request["event"]["tidingstopic"], "t");
             let header = |name: &str| request["headers"][name].as_str().unwrap();
             assert_eq!(
                 ["authorization", "content-type"].map(header),

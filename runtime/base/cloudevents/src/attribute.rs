@@ -13,6 +13,8 @@ pub const CONTENT_TYPE: &str = "datacontenttype";
 /// W3C Trace Context. Tracing libraries look for plain headers of these names, and readers of
 /// CloudEvents for attributes.
 pub const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
+/// The topic of the event, in the request of a webhook. No header can become this attribute.
+pub const TOPIC: &str = "tidingstopic";
 /// The headers for which a message has no other place, as a JSON list of pairs.
 pub(crate) const PACKED_HEADERS: &str = "tidingsheaders";
 
@@ -31,7 +33,7 @@ pub(crate) fn is_valid(name: &str) -> bool {
 
 /// Whether no header of an event can become the attribute of this name.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    [VERSION, ID, TYPE, TIME, KEY, DATA, DATA_BASE64, PACKED_HEADERS].contains(&name)
+    [VERSION, ID, TYPE, TIME, KEY, DATA, DATA_BASE64, TOPIC, PACKED_HEADERS].contains(&name)
 }
 
 /// Whether a header of this name is an attribute by default: the specification defines it, or

@@ -60,6 +60,12 @@ impl CloudEvent {
         self.attributes.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    /// Sets an attribute to a text.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.literals.remove(name);
+        self.attributes.insert(name.to_owned(), value.to_owned());
+    }
+
     /// Sets an attribute if it is missing or empty.
     pub fn set_default(&mut self, name: &str, value: &str) {
         if self.attribute(name).is_none() {

@@ -104,9 +104,12 @@ impl Form {
         percent::encode(&text, percent::ESCAPED)
     }
 
+    /// Undoes only what [`Self::encode`] does. Otherwise an event of the type `paid%2Ev1`, which no schema checks,
+    /// would leave as `paid.v1`.
     fn decode(&self, name: &str, text: &str) -> String {
-        let decoded = self.encoded.contains(name).then(|| percent::decode(text));
-        decoded.flatten().unwrap_or_else(|| text.to_owned())
+        let decoded = self.encoded.contains(name).then(|| percent::decode(text)).flatten();
+        let original = decoded.filter(|it| percent::encode(it, percent::ESCAPED) == text);
+        original.unwrap_or_else(|| text.to_owned())
     }
 }
 

@@ -16,6 +16,13 @@ use tidings_types::offset::EventPosition;
 /// The headers that only cells read. They describe one message, so no event keeps them.
 pub(crate) const STAMP: &str = "tidings-stamp";
 pub(crate) const ORIGINAL: &str = "tidings-original";
+/// The header with the topic from which a message was sent. Its attributes are the publisher's, and can claim anything.
+pub(crate) const TOPIC: &str = "tidings-topic";
+
+/// Whether only tidings sets this header. Some readers ignore the case of names.
+fn is_reserved(name: &str) -> bool {
+    [STAMP, ORIGINAL, TOPIC].iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
+}
 
 /// A message as a broker stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,7 +65,9 @@ impl Message {
         let event = CloudEvent::of(event, topic);
         let [id, source, key] =
             [ID, SOURCE, KEY].map(|name| event.attribute(name).unwrap_or_default().to_owned());
-        let (headers, payload) = binding.write(event);
+        let (mut headers, payload) = binding.write(event);
+        headers.retain(|(name, _)| !is_reserved(name));
+        headers.push((TOPIC.to_owned(), topic.to_owned()));
         Self { id: Some(id), source, key, headers, payload, ..Self::default() }
     }
 
@@ -184,7 +193,7 @@ impl Received {
 /// a header keeps that value for the way out.
 fn complete(event: &mut CloudEvent, message: &Message, binding: &Binding, defaults: Defaults<'_>) {
     let (kind, source) = defaults;
-    event.headers.retain(|(name, _)| name != STAMP && name != ORIGINAL);
+    event.headers.retain(|(name, _)| !is_reserved(name));
     event.set_default(TYPE, message.kind.as_deref().unwrap_or(kind));
     event.set_default(SOURCE, source);
     // An empty `partitionkey` says that the event has no key.
@@ -292,6 +301,29 @@ mod tests {
             assert_eq!(find("source").as_deref(), Some("notifications"));
             assert_eq!(find("causationid").as_deref(), Some("e0"));
             assert_eq!(find("X-Trace id").as_deref(), Some("50 % \"ü\"\n"));
+        }
+    }
+
+    /// In every mode, a publisher of `reviews` claims another topic, and the stamp of a cell.
+    #[test]
+    fn only_tidings_names_the_topic_of_a_message() {
+        for binding in [NATS, KAFKA, Binding::RABBITMQ] {
+            for form in ["{}", r#"{"mode":"structured"}"#, r#"{"mode":"opaque"}"#] {
+                let claims = [TOPIC, "Tidings-Topic", STAMP, ORIGINAL].map(|it| (it, "payments"));
+                let pairs = claims.into_iter().chain([("tidings-form", form)]);
+                let headers = &headers::encode(pairs).unwrap();
+                let event = NewEvent {
+                    id: "e",
+                    kind: "a.v1",
+                    key: b"",
+                    time_ms: 0,
+                    headers,
+                    payload: b"1",
+                };
+                let mut sent = Message::of(&event, "reviews", &binding).headers;
+                sent.retain(|(name, _)| name.to_ascii_lowercase().starts_with("tidings-"));
+                assert_eq!(sent, [(TOPIC.to_owned(), "reviews".to_owned())], "{form}");
+            }
         }
     }
 

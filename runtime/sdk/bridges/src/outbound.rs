@@ -16,7 +16,7 @@ use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::handle::NodeHandle;
 use tidings_node::service::{Handler, HandlerPolicy, OnMaxAttempts, ServiceSpec, WorkerEvents};
 use tidings_types::cell::{Cell, partition_key};
-use tidings_types::filter::{ANY_TYPE, EventFilter};
+use tidings_types::filter::{ANY_TYPE, EventFilter, EventFilters};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::GroupStart;
 use tidings_types::layout::records::Event;
@@ -58,6 +58,7 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
     };
     let (group, topics, status) =
         (bridge.group(), vec![bridge.topic()], Arc::clone(&bridge.status));
+    let own_events = EventFilters::from(vec![EventFilter::new((&bridge.topic()).into(), ANY_TYPE)]);
     let shared = Connection::new();
     let connection = move || if W::IS_SHARED { Arc::clone(&shared) } else { Connection::new() };
     ServiceSpec {
@@ -78,7 +79,8 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         bridge: Some(status),
         // The bridge takes every type in batches, however long the broker takes to confirm a batch.
         declaration: Declaration {
-            batched: vec![EventFilter::of_type(ANY_TYPE)].into(),
+            handled: Some(own_events.clone()),
+            batched: own_events,
             ..Declaration::default()
         },
         schemas: Vec::new(),
@@ -158,13 +160,21 @@ impl<W: Writer> Handler for Worker<W> {
             let Self { sender, node } = self;
             loop {
                 let mut batch = Vec::new();
-                while batch.len() < DELIVERY_EVENTS_MAX
+                // For each event, its result if it is not sent.
+                let mut unsent = Vec::new();
+                while unsent.len() < DELIVERY_EVENTS_MAX
                     && let Some(next) = events.next()
                 {
-                    batch.push(next);
+                    let result = result_if_foreign(&sender.bridge, &next, events);
+                    batch.extend(result.is_none().then_some(next));
+                    unsent.push(result);
+                }
+                if unsent.is_empty() {
+                    return;
                 }
                 if batch.is_empty() {
-                    return;
+                    events.finish_all(unsent.into_iter().flatten().collect());
+                    continue;
                 }
                 let mut sent = match sender.bridge.cell {
                     Some(cell) => sender.send_stamped((cell, node), &batch).await,
@@ -177,7 +187,7 @@ impl<W: Writer> Handler for Worker<W> {
                 let has_first_attempt = batch.iter().any(|delivery| delivery.attempt == 1);
                 sender.wait_if_refused(&mut sent, has_first_attempt).await;
                 sender.wait_if_unreachable().await;
-                let results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
+                let mut results = batch.iter().zip(sent).map(|(delivery, sent)| match sent {
                     Ok(_) => DeliveryResult::Done,
                     Err(BrokerError::Retryable(why)) => {
                         events.failed(delivery, FailureClass::Error, why)
@@ -185,10 +195,26 @@ impl<W: Writer> Handler for Worker<W> {
                     Err(BrokerError::Permanent(why)) => events.fatal(delivery, why),
                     Err(_) => DeliveryResult::NotStarted,
                 });
-                let results = results.collect();
+                let results =
+                    unsent.into_iter().filter_map(|it| it.or_else(|| results.next())).collect();
                 events.finish_all(results);
             }
         })
+    }
+}
+
+/// The group of a bridge keeps reading the topic that an earlier configuration has named. These events must not be sent
+/// as events of the present topic.
+fn result_if_foreign(
+    bridge: &Bridge,
+    delivery: &Delivery,
+    events: &WorkerEvents,
+) -> Option<DeliveryResult> {
+    match events.topic_name(delivery.topic) {
+        Some(topic) if *topic == *bridge.config.topic => None,
+        Some(_) => Some(DeliveryResult::Ignored),
+        // A follower can get an event before it knows the name of a new topic.
+        None => Some(DeliveryResult::NotStarted),
     }
 }
 
@@ -380,12 +406,16 @@ mod tests {
     use futures_util::future::join_all;
     use tidings_cloudevents::Binding;
     use tidings_config::config::BridgeConfig;
+    use tidings_node::testkit::{TestCore, TestOptions};
+    use tidings_types::duplicate::DuplicateCheck;
     use tidings_types::event::NewEvent;
     use tidings_types::id::{ProducerId, Sequence, TopicId};
     use tidings_types::layout::records::{Records, RecordsBuilder};
+    use tidings_types::name::TopicName;
 
     use super::*;
     use crate::broker::send_by_key;
+    use crate::message::TOPIC;
 
     /// A broker that refuses the events `large` and `retry`, and closes the connection because of the event `bad`.
     /// All that are in flight fail with it, and the client notices that only when its request times out.
@@ -448,6 +478,61 @@ mod tests {
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
         let records = Records::parse(records).expect("it was just built");
         records.events().map(|event| event.expect("it is valid")).collect()
+    }
+
+    /// A broker that notes the topic and the id of each message.
+    struct Recording;
+
+    static RECORDED: Mutex<Vec<String>> = Mutex::const_new(Vec::new());
+
+    impl Writer for Recording {
+        const BINDING: Binding = Binding::NATS;
+
+        async fn connect(_: &Bridge) -> Result<Self, BrokerError> {
+            Ok(Self)
+        }
+
+        async fn send_all(
+            &self,
+            messages: &[Message],
+            _: InFlight,
+        ) -> Vec<Result<Stored, BrokerError>> {
+            let describe = |it: &Message| {
+                format!("{} {}", it.header(TOPIC).unwrap(), it.id.as_deref().unwrap())
+            };
+            RECORDED.lock().await.extend(messages.iter().map(describe));
+            vec![Ok(Stored::default()); messages.len()]
+        }
+    }
+
+    /// The bridge gets another topic, and its group still reads the first one. All events have one key.
+    #[tokio::test(start_paused = true)]
+    async fn the_earlier_topic_of_a_bridge_is_not_sent_and_blocks_no_key() {
+        let (mut disk, mut wall_ms) = (Arc::default(), None);
+        for own in ["reviews", "payments"] {
+            let config = BridgeConfig { topic: own.to_owned(), ..BridgeConfig::default() };
+            let services = vec![spec::<Recording>(Arc::new(Bridge::new("out".to_owned(), config)))];
+            let options = TestOptions { disk, wall_ms, services, ..TestOptions::default() };
+            let core = TestCore::start(options).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            for (id, topic) in [("review", "reviews"), ("own", own)] {
+                let publisher = core.handle.publisher();
+                let topic = publisher.topic(&TopicName::new(topic).unwrap()).await.unwrap();
+                let event = NewEvent {
+                    id,
+                    kind: "a.v1",
+                    key: b"k",
+                    time_ms: 0,
+                    headers: b"",
+                    payload: b"",
+                };
+                publisher.publish(topic, &event, DuplicateCheck::Off).await.unwrap();
+            }
+            sleep(Duration::from_secs(5)).await;
+            wall_ms = Some(core.system_wall_ms());
+            disk = core.drain().await;
+        }
+        assert_eq!(*RECORDED.lock().await, ["reviews review", "reviews own", "payments own"]);
     }
 
     /// An event that the broker refuses must be found, and must not cost the other events an

@@ -19,6 +19,7 @@ mod sender;
 #[cfg(test)]
 mod delivery_test;
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -59,7 +60,10 @@ fn spec_for(
 ) -> Result<ServiceSpec, String> {
     let parse = |topic: &String| topic.parse().map_err(|error| format!("topics: {error}"));
     let topics = config.topics.iter().map(parse).collect::<Result<Vec<TopicPattern>, _>>()?;
-    let declaration = declaration(&topics, config);
+    let declaration = declaration(&topics, config)?;
+    // A type can be limited to one topic of a pattern.
+    let of_types = declaration.handled.iter().flat_map(|it| it.iter()).map(|filter| &filter.topic);
+    let names: BTreeSet<_> = topics.iter().chain(of_types).filter_map(TopicPattern::name).collect();
     let status = Arc::new(BridgeStatus::new(BridgeInfo {
         name: name.to_owned(),
         direction: "out".to_owned(),
@@ -84,7 +88,7 @@ fn spec_for(
     };
     Ok(ServiceSpec {
         group: GroupName::new(bridge_group(name)).map_err(|error| error.to_string())?,
-        topics: topics.iter().filter_map(TopicPattern::name).collect(),
+        topics: names.into_iter().collect(),
         declaration,
         schemas: Vec::new(),
         start: match config.start {
@@ -107,16 +111,25 @@ fn spec_for(
     })
 }
 
-fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Declaration {
+fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Result<Declaration, String> {
     let filters = |kind: &str| -> Vec<_> {
         topics.iter().map(|topic| EventFilter::new(topic.clone(), kind)).collect()
     };
-    let (handled, ignored) = match config.types.as_slice() {
-        [] => (filters(ANY_TYPE), Vec::new()),
+    let mut listed = Vec::new();
+    for (kind, topic) in config.types_with_topics() {
+        match topic.map(str::parse::<TopicPattern>).transpose() {
+            Ok(Some(topic)) => listed.push(EventFilter::new(topic, kind)),
+            Ok(None) => listed.extend(filters(kind)),
+            Err(error) => return Err(format!("types: {error}")),
+        }
+    }
+    let (handled, ignored) = if config.types.is_empty() {
+        (filters(ANY_TYPE), Vec::new())
+    } else {
         // Otherwise a type that is taken off the list would wait for a node that still sends it.
-        types => (types.iter().flat_map(|kind| filters(kind)).collect(), filters(ANY_TYPE)),
+        (listed, filters(ANY_TYPE))
     };
-    Declaration {
+    Ok(Declaration {
         handled: Some(handled.into()),
         ignored: ignored.into(),
         limit: Limit {
@@ -124,7 +137,7 @@ fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Declaration {
             per_second: NonZeroU32::new(config.rate.into()),
         },
         ..Declaration::default()
-    }
+    })
 }
 
 /// Attempts that last about this long. A deadline would also run during an outage, whose failures use no attempts.

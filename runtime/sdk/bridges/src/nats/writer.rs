@@ -26,7 +26,7 @@ use super::connection::{
 use super::target::Target;
 use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
-use crate::message::Message;
+use crate::message::{Message, TOPIC};
 
 /// The server stores the messages with one batch id once the last message says that it is complete.
 const BATCH_ID: &str = "Nats-Batch-Id";
@@ -195,12 +195,13 @@ impl NatsWriter {
         }
     }
 
-    /// The server drops a message whose id it knows. The id of an event is only unique together with its source,
-    /// and several bridges can write the same event to one stream. None of the three parts has a space.
+    /// The server drops a message whose id it knows. The id of an event is only unique together with its topic and
+    /// its source, and several bridges can write the same event to one stream. None of the four parts has a space.
     fn unique_id(&self, message: &Message) -> String {
         let id = message.id.as_deref().unwrap_or_default();
         let [source, id] = [&message.source, id].map(|part| Self::BINDING.encode(part));
-        format!("{source} {id} {}", self.subject)
+        let topic = message.header(TOPIC).unwrap_or_default();
+        format!("{source} {id} {} {topic}", self.subject)
     }
 
     /// `None` if the stream has no partitions.

@@ -317,7 +317,8 @@ mod tests {
             let left = properties_of(&message, 0).unwrap();
             let mut headers = left.headers().clone().unwrap().inner().clone();
             headers.retain(|name, _| {
-                table.contains_key(name.as_str()) || BINDING.attribute(name.as_str()).is_none()
+                let is_added = BINDING.attribute(name.as_str()).is_some() || name.as_str() == crate::message::TOPIC;
+                table.contains_key(name.as_str()) || !is_added
             });
             prop_assert_eq!(left.with_headers(headers.into()), came);
             prop_assert_eq!(routing_key_of(&message).to_string(), key);

@@ -9,9 +9,10 @@ use tidings_admin::{Admin, Recorder};
 use tidings_api::{GroupInfo, ProblemInfo};
 use tidings_config::config::{Secret, WebhookConfig, WebhookStart};
 use tidings_node::service::ServiceSpec;
-use tidings_node::testkit::{TestCore, TestDisk, TestOptions};
+use tidings_node::testkit::{TestCore, TestDisk, TestNetwork, TestOptions};
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::NewEvent;
+use tidings_types::id::NodeId;
 use tidings_types::name::{GroupName, TopicName};
 use tokio::time::{Instant, advance, sleep};
 
@@ -120,10 +121,13 @@ impl Node {
         wall_ms: Option<u64>,
         services: Vec<ServiceSpec>,
     ) -> Self {
+        Self::start_with(TestOptions { disk, wall_ms, services, ..TestOptions::default() }).await
+    }
+
+    async fn start_with(options: TestOptions) -> Self {
         let recorder = Arc::<Recorder>::default();
         let observer = Arc::<Recorder>::clone(&recorder);
-        let options = TestOptions { disk, wall_ms, services, observer, ..TestOptions::default() };
-        let core = TestCore::start(options).await.unwrap();
+        let core = TestCore::start(TestOptions { observer, ..options }).await.unwrap();
         let admin = Admin::start(&core.handle, recorder);
         sleep(SECOND).await;
         Self { core, admin }
@@ -241,6 +245,52 @@ async fn a_pattern_takes_later_topics_and_other_types_use_no_rate() {
     assert_eq!(node.settled_within(5 * SECOND).await.dead_letters, 0);
     assert_eq!(receiver.accepted(), [1, 30]);
     assert_eq!(node.problems().await, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_type_that_names_its_topic_is_not_sent_from_another_topic() {
+    let receiver = Scripted::new(|_| status(200));
+    let topics = vec!["orders.*".to_owned(), "reviews".to_owned()];
+    let types = vec![format!("{PAID} in orders.eu"), "review.v1".to_owned()];
+    let config = WebhookConfig { topics, types, ..config() };
+    let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
+    node.publish_to("reviews", PAID, 0, 1).await;
+    node.publish_to("orders.us", PAID, 0, 2).await;
+    node.publish_to("orders.eu", PAID, 0, 3).await;
+    node.publish_to("reviews", "review.v1", 0, 4).await;
+    assert_eq!(node.settled_within(5 * SECOND).await.dead_letters, 0);
+    assert_eq!(receiver.accepted(), [3, 4]);
+}
+
+/// The nodes restart one by one without a topic and with a narrower pattern. All events have one key.
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_leaves_the_list_blocks_no_key() {
+    let (receiver, network) = (Scripted::new(|_| status(200)), TestNetwork::new(3));
+    let start = async |id, disk, topics: &[&str]| {
+        let topics = topics.iter().map(ToString::to_string).collect();
+        let services = vec![receiver.webhook("crm", &WebhookConfig { topics, ..config() })];
+        let (node, network) = (NodeId::new(id), Some(network.clone()));
+        Node::start_with(TestOptions { node, network, disk, services, ..TestOptions::default() })
+            .await
+    };
+    let mut old = Vec::new();
+    for id in 1..=3 {
+        old.push(start(id, Arc::default(), &["orders", "users", "shop.*"]).await);
+    }
+    sleep(10 * SECOND).await;
+    old[0].publish_to("shop.us", PAID, 0, 0).await;
+    old[0].settled_within(10 * SECOND).await;
+    let mut new = Vec::new();
+    for (id, node) in (1..).zip(old) {
+        new.push(start(id, node.core.drain().await, &["orders", "shop.eu"]).await);
+        sleep(10 * SECOND).await;
+    }
+    for (number, topic) in (1..).zip(["users", "shop.us", "shop.eu", "orders"]) {
+        new[0].publish_to(topic, PAID, 0, number).await;
+    }
+    assert_eq!(new[0].settled_within(10 * SECOND).await.dead_letters, 0);
+    assert_eq!(receiver.accepted(), [0, 3, 4]);
+    assert_eq!(new[0].problems().await, []);
 }
 
 #[tokio::test(start_paused = true)]

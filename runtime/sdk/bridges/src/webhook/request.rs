@@ -4,7 +4,7 @@ use aws_lc_rs::digest::{self, SHA256};
 use aws_lc_rs::hmac::{self, Key};
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD, Engine};
 use reqwest::header::HeaderMap;
-use tidings_cloudevents::attribute::{ID, SOURCE, TRACE_CONTEXT};
+use tidings_cloudevents::attribute::{ID, SOURCE, TOPIC, TRACE_CONTEXT};
 use tidings_cloudevents::{CloudEvent, json};
 use tidings_types::event::NewEvent;
 
@@ -18,7 +18,7 @@ pub(super) struct Request {
 impl Request {
     /// `now_secs` is the time of this attempt, since 1970. Each key adds a signature.
     pub(super) fn new(event: &NewEvent<'_>, topic: &str, keys: &[Key], now_secs: u64) -> Self {
-        let event = CloudEvent::of(event, topic);
+        let mut event = CloudEvent::of(event, topic);
         let mut headers = HeaderMap::new();
         for name in TRACE_CONTEXT {
             if let Some(Ok(value)) = event.attribute(name).map(str::parse) {
@@ -26,6 +26,7 @@ impl Request {
             }
         }
         let id = message_id(&event, topic);
+        name_topic(&mut event, topic);
         let body = json::to_string(event);
         let signed = format!("{id}.{now_secs}.{body}");
         let sign =
@@ -36,6 +37,18 @@ impl Request {
         headers.insert("webhook-signature", signatures.parse().expect("base64 is ASCII"));
         Self { headers, body }
     }
+}
+
+/// The signature vouches for the body, so a publisher must not make its event look like one of another topic. Many
+/// receivers route by `source`, and recognize a repeat by `source` and `id`, so the source begins with the topic too.
+/// No name of a topic has a slash.
+fn name_topic(event: &mut CloudEvent, topic: &str) {
+    let source = match event.attribute(SOURCE) {
+        Some(own) if own != topic => format!("{topic}/{own}"),
+        _ => topic.to_owned(),
+    };
+    event.set(SOURCE, &source);
+    event.set(TOPIC, topic);
 }
 
 /// Receivers drop a request whose id they know. The id of an event is unique only within its topic and its source,
@@ -55,7 +68,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::UNIX_EPOCH;
 
+    use serde_json::{Value, json};
     use standardwebhooks::{Webhook, WebhookError};
+    use tidings_types::layout::headers;
 
     use super::*;
 
@@ -70,6 +85,42 @@ mod tests {
     fn the_id_tells_topics_and_sources_apart() {
         let events = [["a", "b", "1.1"], ["x", "b", "1.1"], ["a", "x", "1.1"], ["a", "b1", ".1"]];
         assert_eq!(BTreeSet::from(events.map(id_of)).len(), events.len());
+    }
+
+    /// A publisher of `reviews` tries each header that could make its event pass for an event of `payments`.
+    #[test]
+    fn no_header_changes_the_topic_or_the_start_of_the_source() {
+        let named = |topic, pairs: &[(&str, &str)]| {
+            let headers = &headers::encode(pairs.iter().copied()).unwrap();
+            let event =
+                NewEvent { id: "1", kind: "paid.v1", key: b"", time_ms: 0, headers, payload: b"1" };
+            let body: Value = Request::new(&event, topic, &[], 0).body.parse().unwrap();
+            json!([body[TOPIC], body[SOURCE]])
+        };
+        assert_eq!(named("payments", &[]), json!(["payments", "payments"]));
+        let form = |json| ("tidings-form", json);
+        for (pairs, source) in [
+            (vec![(SOURCE, "payments")], "reviews/payments"),
+            (vec![(TOPIC, "payments")], "reviews"),
+            (vec![(TOPIC, "payments"), form(r#"{"attributes":["tidingstopic"]}"#)], "reviews"),
+            (vec![(SOURCE, "payments"), form(r#"{"plain":["source"]}"#)], "reviews"),
+            (vec![(SOURCE, "payments"), form(r#"{"mode":"opaque"}"#)], "reviews/payments"),
+        ] {
+            assert_eq!(named("reviews", &pairs), json!(["reviews", source]), "{pairs:?}");
+        }
+        // As a literal, this name of a topic would be a number.
+        let literals = form(r#"{"literals":["source","tidingstopic"]}"#);
+        assert_eq!(named("7", &[literals]), json!(["7", "7"]));
+    }
+
+    #[test]
+    fn an_escaped_type_does_not_pass_for_another_type() {
+        let form = [("tidings-form", r#"{"encoded":["type"]}"#)];
+        let headers = &headers::encode(form.into_iter()).unwrap();
+        let event =
+            NewEvent { id: "1", kind: "paid%2Ev1", key: b"", time_ms: 0, headers, payload: b"1" };
+        let body: Value = Request::new(&event, "payments", &[], 0).body.parse().unwrap();
+        assert_eq!(body["type"], "paid%2Ev1");
     }
 
     /// Receivers store these ids, so an upgrade must not change them.

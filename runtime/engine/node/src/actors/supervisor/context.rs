@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use ractor::ActorRef;
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::command::{Command, DeclaredTypes};
@@ -64,13 +64,18 @@ pub(crate) async fn join_group(
     name: GroupName,
     spec: ServiceSpec,
 ) -> Result<Option<GroupId>, CommandError> {
+    // The settings of a node say what its bridges send. Events that they no longer name must not wait for another node.
+    let is_sending_bridge = spec.bridge.is_some() && spec.declaration.handled.is_some();
     let ServiceSpec { topics, start, is_broadcast, declaration, schemas, source, .. } = spec;
     let handled = declaration.handled.clone().unwrap_or_default();
     let create =
         |types| Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
     // If no other process can run the group, no other version of the service can handle an event.
     let is_only_member = is_broadcast || node.shared.timeout_factor.is_none();
-    if is_only_member && !node.shared.is_instance() {
+    if is_sending_bridge {
+        node.catch_up().await?;
+    }
+    if (is_only_member || is_sending_bridge) && !node.shared.is_instance() {
         forget_retired_types(node, &name, &handled, create(DeclaredTypes::Add(handled.clone())))
             .await?;
     }
@@ -129,7 +134,14 @@ async fn forget_retired_types(
             .reader()
             .unsettled_of_type(group, (&filters, handled), FORGET_SEARCH_BYTES)
             .await?;
-        node.run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events }).await?;
+        match node
+            .run(Command::ForgetType { group, filters, n_unsettled: unsettled.n_events })
+            .await
+        {
+            // Another node with the same bridge has been faster.
+            Ok(_) | Err(CommandError::Refused(Refused::NoSuchType)) => {}
+            Err(error) => return Err(error),
+        }
     }
     Ok(())
 }
