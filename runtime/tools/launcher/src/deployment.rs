@@ -403,7 +403,9 @@ pub async fn create_topics(
     if service.protocol == Protocol::Instance {
         return Ok(());
     }
-    for name in service.permissions.consume.values().flatten().filter_map(TopicPattern::name) {
+    // The nodes make internal topics themselves, such as the topic for the ticks of a group.
+    let public = service.permissions.consume.values().flatten().filter(|it| !it.is_internal());
+    for name in public.filter_map(TopicPattern::name) {
         client.call(CreateTopic::request(&NewTopic { name: name.to_string() })).await?;
     }
     Ok(())
