@@ -201,6 +201,25 @@ fn an_instance_follows_its_permissions_and_its_rotated_secret_until_it_is_revoke
     assert_eq!(bus.node.get("/v1/credentials/welcome").unwrap().status, 404);
 }
 
+#[test]
+#[ignore = "acceptance"]
+fn an_instance_exits_when_its_credential_expires_and_starts_again_after_a_rotation() {
+    let bus = Bus::start();
+    let create = "credential create welcome --consume welcome=users --expires-in 90d";
+    bus.write_secret(&bus.capture(create));
+    let mut instance = bus.start_welcome("1.0");
+    bus.instance("1.0", "ready");
+    bus.assert_greets(&instance, 1);
+
+    bus.node.run("credential expire welcome --in 1s");
+    assert!(!instance.wait(PATIENCE).success());
+    assert_contains(&instance.log(), "expired");
+
+    bus.write_secret(&bus.capture("credential rotate welcome --keep-old 0s"));
+    assert!(bus.node.run("credential expire welcome --in never")["expires_at"].is_null());
+    bus.assert_greets(&bus.start_welcome("1.1"), 2);
+}
+
 mod slow {
     use super::*;
 

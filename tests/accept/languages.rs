@@ -9,12 +9,14 @@
 //! | `broken` | every job fails |
 //! | `canary` | it handles a further type, and has version 2 of the state |
 //! | `caller` | it sends requests, and writes their results |
+//! | `canceller` | it schedules events and cancels some, and writes the results |
 //! | any other | nothing special |
 
 mod deployment;
 mod handlers;
 mod hosts;
 mod operations;
+mod scheduled;
 mod shared;
 mod state;
 

@@ -172,6 +172,17 @@ fn a_wrapped_client_is_ready_once_it_listens_and_outlives_a_broken_version() {
 
 #[test]
 #[ignore = "acceptance"]
+fn a_service_can_own_topics_and_name_the_topic_of_its_ticks() {
+    let cluster = Cluster::new(&[RELAXED]);
+    let service = "protocol = 'http'\ncommand = ['sleep', '600']\nready = ['true']\nown = ['reports.*']\n\
+                   consume = { nightly = ['tidings.schedules'] }";
+    cluster.folder.write(FILE, format!("nodes = 1\n[services.nightly]\n{service}"));
+    cluster.up("").text();
+    assert_eq!(cluster.list("credential ls")[0]["own"], json!(["reports.*"]));
+}
+
+#[test]
+#[ignore = "acceptance"]
 fn ps_follows_the_probe_of_the_project_file() {
     let cluster = Cluster::new(&[RELAXED]);
     let service = "protocol = 'http'\ncommand = ['sh', '-c', 'touch warm; sleep 600']\nready = ['test', '-e', 'warm']";

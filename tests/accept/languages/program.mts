@@ -137,6 +137,13 @@ const limited = service("limited", {
   limitPerKeyPrefix: { separator: ":", concurrency: 1 },
 }).onAny("calls", work);
 
+async function cancel(client: Client): Promise<void> {
+  for (const id of ["reminder/kept", "reminder/unwanted"])
+    await client.schedule(Done, { key: "reminder", text: "later" }, { id, delay: "2h" });
+  for (const id of ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"])
+    note("canceller", (await client.cancel(id)) ? "cancelled" : "not found");
+}
+
 async function call(client: Client): Promise<void> {
   for (const [id, amount, timeout] of [
     ["ask-twice", 5, "30s"],
@@ -163,4 +170,5 @@ async function call(client: Client): Promise<void> {
 }
 
 if (NAME === "caller") await call(new Client());
+else if (NAME === "canceller") await cancel(new Client());
 else await run(jobs, accounts, audit, newcomer, cache, limited);

@@ -197,6 +197,13 @@ async def record(_: tidings.AnyEvent, cx: Cx) -> None:
     await work(cx)
 
 
+def cancel(client: tidings.Client) -> None:
+    for id in ["reminder/kept", "reminder/unwanted"]:
+        client.schedule(Done(key="reminder", text="later"), timedelta(hours=2), id=id)
+    for id in ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"]:
+        note("canceller", "cancelled" if client.cancel(id) else "not found")
+
+
 def call(client: tidings.Client) -> None:
     for id, amount, timeout in [
         ("ask-twice", 5, 30),
@@ -218,5 +225,8 @@ def call(client: tidings.Client) -> None:
 if NAME == "caller":
     with tidings.Client() as client:
         call(client)
+elif NAME == "canceller":
+    with tidings.Client() as client:
+        cancel(client)
 else:
     tidings.run(jobs, accounts, audit, newcomer, cache, limited)

@@ -18,6 +18,7 @@ static NAME: LazyLock<String> = LazyLock::new(|| {
 pub(crate) fn add_to(node: Node) -> Node {
     let node = match NAME.as_str() {
         "caller" => return node.task("caller", Restart::Temporary, call),
+        "canceller" => return node.task("canceller", Restart::Temporary, cancel),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -292,6 +293,18 @@ impl Service for Limited {
             .limit_per_key_prefix(':', Limit::concurrency(1))
             .on_any("calls", record::<Self>)
     }
+}
+
+async fn cancel(context: ServiceContext) -> Handled {
+    for id in ["reminder/kept", "reminder/unwanted"] {
+        let reminder = Done { key: "reminder".to_owned(), text: "later".to_owned() }.with_id(id);
+        context.publisher().publish_at(context.now() + 2.hours(), &reminder).await?;
+    }
+    for id in ["reminder/unwanted", "reminder/unwanted", "reminder/foreign"] {
+        let was_waiting = context.publisher().cancel::<Done>(id).await?;
+        note("canceller", if was_waiting { "cancelled" } else { "not found" });
+    }
+    Ok(())
 }
 
 async fn call(context: ServiceContext) -> Handled {

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
-use super::{handlers, hosts, operations, state};
+use super::{handlers, hosts, operations, scheduled, state};
 
 type Case = (&'static str, fn(&Deployment));
 
@@ -26,6 +26,7 @@ const ONE_PROCESS: &[Case] = cases![
     handlers::a_refused_emit_fails_the_whole_attempt,
     handlers::emitted_events_continue_the_trace,
     handlers::a_pattern_includes_later_topics,
+    scheduled::a_program_cancels_only_its_own_scheduled_event,
     hosts::a_context_variable_stays_in_its_call,
     hosts::the_service_and_its_client_follow_a_rotated_secret,
     state::only_successes_change_the_state,

@@ -105,6 +105,7 @@ call("showService", group="carts")
 # Credentials.
 call("createCredential", {"name": "shop", "publish": ["orders"]}, 201)
 call("setPermissions", {"consume": {"shop": ["invoices"]}, "publish": [], "publish_rate": 5}, name="shop")
+call("setExpiry", {"expires_in_ms": 3_600_000}, name="shop")
 call("rotateCredential", {"keep_old_ms": 60_000}, name="shop")
 call("showCredential", name="shop")
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A change by an operator. It is recorded twice: before it is tried, and again with its status.
+/// A change or a backup by an operator. It is recorded twice: before it is tried, and again with its status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRecord {
     /// The id that both records of a request share.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 use tidings_types::credential::{Permissions, Role, TopicPattern};
@@ -15,12 +15,14 @@ use crate::fields::null_as_default;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CredentialInfo {
     pub name: String,
-    /// In JSON, the fields `consume`, `publish`, `publish_rate` and `role`.
+    /// In JSON, the fields `consume`, `publish`, `own`, `publish_rate` and `role`.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: PermissionsInfo,
     /// When its newest secret was made, RFC 3339.
     pub issued_at: String,
+    /// From when on it is refused, RFC 3339. `None` if it does not expire.
+    pub expires_at: Option<String>,
     /// Until when the secret from before the last rotation is valid, RFC 3339. `None` if it is not valid.
     pub old_secret_expires_at: Option<String>,
     /// The number of open instances that use it, including lost instances.
@@ -32,6 +34,8 @@ pub struct CredentialInfo {
 pub struct PermissionsInfo {
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     pub publish: BTreeSet<TopicPattern>,
+    #[serde(default)]
+    pub own: BTreeSet<TopicPattern>,
     pub publish_rate: Option<NonZeroU32>,
     #[serde(default)]
     pub role: String,
@@ -43,6 +47,8 @@ pub struct PermissionsInfo {
 pub struct CallerInfo {
     /// The name of its credential. `None` for the token of the nodes, or if the node needs no token.
     pub name: Option<String>,
+    /// From when on its credential is refused, RFC 3339. `None` if it does not expire.
+    pub expires_at: Option<String>,
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schema(value_type = NewPermissions))]
     pub permissions: PermissionsInfo,
@@ -80,6 +86,10 @@ pub struct NewCredential {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub publish: BTreeSet<TopicPattern>,
+    /// The topics that it owns. It may publish to them, and with the role `team` also read, change and remove them.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub own: BTreeSet<TopicPattern>,
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
@@ -87,6 +97,9 @@ pub struct NewCredential {
     #[serde(default, deserialize_with = "null_as_default")]
     #[cfg_attr(feature = "openapi", schema(value_type = String, examples("viewer")))]
     pub role: Role,
+    /// How long it is valid from now, and after each rotation. `None` means until it is revoked.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1))]
+    pub expires_in_ms: Option<NonZeroU64>,
 }
 
 /// `consume` and `publish` are required, so that a request cannot withdraw permissions by omission.
@@ -100,6 +113,10 @@ pub struct NewPermissions {
     /// The topics to which it may publish or emit.
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub publish: BTreeSet<TopicPattern>,
+    /// The topics that it owns. It may publish to them, and with the role `team` also read, change and remove them.
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
+    pub own: BTreeSet<TopicPattern>,
     /// The events per second that it may publish and emit in the whole cluster. `None` is no limit.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1, maximum = 4294967295_u32))]
     pub publish_rate: Option<NonZeroU32>,
@@ -118,29 +135,40 @@ pub struct RotateRequest {
     pub keep_old_ms: u64,
 }
 
+/// The new expiry of a credential.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct NewExpiry {
+    /// How long it is valid from now, and after each rotation. `None` means until it is revoked.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>, minimum = 1))]
+    pub expires_in_ms: Option<NonZeroU64>,
+}
+
 impl NewCredential {
+    /// A credential that does not expire.
     pub fn new(name: &CredentialName, permissions: &Permissions) -> Self {
-        let Permissions { consume, publish, publish_rate, role } = permissions.clone();
-        Self { name: name.clone(), consume, publish, publish_rate, role }
+        let Permissions { consume, publish, own, publish_rate, role } = permissions.clone();
+        Self { name: name.clone(), consume, publish, own, publish_rate, role, expires_in_ms: None }
     }
 }
 
 impl From<Permissions> for NewPermissions {
-    fn from(Permissions { consume, publish, publish_rate, role }: Permissions) -> Self {
-        Self { consume, publish, publish_rate, role }
+    fn from(Permissions { consume, publish, own, publish_rate, role }: Permissions) -> Self {
+        Self { consume, publish, own, publish_rate, role }
     }
 }
 
 impl From<Permissions> for PermissionsInfo {
-    fn from(Permissions { consume, publish, publish_rate, role }: Permissions) -> Self {
-        Self { consume, publish, publish_rate, role: role.to_string() }
+    fn from(Permissions { consume, publish, own, publish_rate, role }: Permissions) -> Self {
+        Self { consume, publish, own, publish_rate, role: role.to_string() }
     }
 }
 
 impl PermissionsInfo {
     /// `None` if this version does not know the role.
     pub fn parse(self) -> Option<Permissions> {
-        let Self { consume, publish, publish_rate, role } = self;
-        Some(Permissions { consume, publish, publish_rate, role: role.parse().ok()? })
+        let Self { consume, publish, own, publish_rate, role } = self;
+        Some(Permissions { consume, publish, own, publish_rate, role: role.parse().ok()? })
     }
 }

@@ -19,13 +19,13 @@ pub enum Permission {
     LeaseHolder,
     /// Every role but `service`.
     Metrics,
-    /// The roles `viewer`, `reader` and `team`. The handler must conceal the data that the caller may not read.
+    /// The roles `viewer`, `reader` and `team`. The data that the caller may not read are concealed.
     Viewer,
-    /// The role `reader`, or a team that may publish or consume the `{topic}`.
+    /// The role `reader`, or a team that owns or consumes the `{topic}`.
     TopicReader,
     /// The role `reader`, or a team that is a [`Consumer`](Self::Consumer).
     GroupReader,
-    /// A team that may publish to the `{topic}`, or to the `topic` of the query if the path has none.
+    /// A team that owns the `{topic}`.
     TopicOwner,
     /// A team that is a [`Consumer`](Self::Consumer).
     GroupOwner,

@@ -48,8 +48,9 @@ routes! {
         ExportRetractions() = GET "/v1/backup/retractions" for Admin => 200, raw BINARY;
         /// List the next scheduled events.
         ListScheduled() = GET "/v1/scheduled" for Viewer, query ScheduledQuery => 200, json ScheduledList;
-        /// Cancel a scheduled event. An id of several topics or sources is refused.
-        CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for TopicOwner, query CancelQuery => 200, json CancelInfo;
+        /// Cancel a scheduled event. An id of several topics or sources is refused. A credential finds only the events
+        /// that it has scheduled itself, unless it is a team that names a topic which it owns.
+        CancelScheduled(id) = DELETE "/v1/scheduled/{id}" for Credential, query CancelQuery => 200, json CancelInfo;
     }
     "consumers" {
         /// Wait for events of a group, which is created if it does not exist.
@@ -183,7 +184,9 @@ routes! {
         /// Replace the permissions of a credential.
         SetPermissions(name) = PUT "/v1/credentials/{name}/permissions" for Admin,
             body NewPermissions => 200, json CredentialInfo;
-        /// Make a new secret.
+        /// Set or lift the expiry of a credential, and keep its secret.
+        SetExpiry(name) = PUT "/v1/credentials/{name}/expiry" for Admin, body NewExpiry => 200, json CredentialInfo;
+        /// Make a new secret. A credential that expires gets its whole lifetime again.
         RotateCredential(name) = POST "/v1/credentials/{name}/rotate" for Admin,
             body RotateRequest => 200, json IssuedCredential;
     }

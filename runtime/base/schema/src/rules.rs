@@ -159,7 +159,7 @@ impl TopicRules {
     }
 
     fn unhandled(&self, event_type: &str) -> Option<UnhandledType> {
-        let TopicTypes { readers, schemas } = &self.types;
+        let TopicTypes { readers, schemas, .. } = &self.types;
         if !meter::spend(readers.len()) || readers.iter().any(|reader| reader.handles(event_type)) {
             return None;
         }

@@ -23,6 +23,24 @@ pub struct Credential {
     pub issued_ms: u64,
     /// The secret that the last rotation has replaced.
     pub previous: Option<PreviousSecret>,
+    /// `None` if the credential is valid until it is revoked.
+    pub expiry: Option<Expiry>,
+}
+
+/// The end of a credential's validity. The credential keeps its permissions and schemas, so a rotation renews it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    /// The wall time from which on all of its secrets are refused, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// How long the credential is valid after each rotation.
+    pub lifetime_ms: u64,
+}
+
+impl Expiry {
+    /// The end of a lifetime that begins at this wall time.
+    pub const fn after(wall_ms: u64, lifetime_ms: u64) -> Self {
+        Self { at_ms: wall_ms.saturating_add(lifetime_ms), lifetime_ms }
+    }
 }
 
 /// A secret that stays valid for some time after a rotation.
@@ -46,13 +64,35 @@ pub struct Verifier {
 impl Credential {
     /// A credential with its first secret. `issued_ms` is the wall time, in milliseconds since 1970.
     pub const fn new(permissions: Permissions, verifier: Verifier, issued_ms: u64) -> Self {
-        Self { permissions, verifier, issued_ms, previous: None }
+        Self { permissions, verifier, issued_ms, previous: None, expiry: None }
+    }
+
+    /// The credential with a new secret, which gets a whole lifetime. The replaced secret stays valid for
+    /// `keep_old_ms`, but never beyond its own expiry.
+    #[must_use]
+    pub fn rotated(self, verifier: Verifier, wall_ms: u64, keep_old_ms: u64) -> Self {
+        let old_end_ms = self.expiry.map_or(u64::MAX, |expiry| expiry.at_ms);
+        let expires_ms = wall_ms.saturating_add(keep_old_ms).min(old_end_ms);
+        let previous = PreviousSecret { verifier: self.verifier, expires_ms };
+        Self {
+            verifier,
+            issued_ms: wall_ms,
+            previous: (expires_ms > wall_ms).then_some(previous),
+            expiry: self.expiry.map(|expiry| Expiry::after(wall_ms, expiry.lifetime_ms)),
+            ..self
+        }
+    }
+
+    pub fn is_expired(&self, wall_ms: u64) -> bool {
+        self.expiry.is_some_and(|expiry| wall_ms >= expiry.at_ms)
     }
 
     /// The verifiers of the secrets that are valid at this wall time.
     pub fn verifiers(&self, wall_ms: u64) -> impl Iterator<Item = Verifier> {
         let previous = self.previous.filter(|previous| wall_ms < previous.expires_ms);
-        [self.verifier].into_iter().chain(previous.map(|previous| previous.verifier))
+        let is_valid = !self.is_expired(wall_ms);
+        let all = [self.verifier].into_iter().chain(previous.map(|previous| previous.verifier));
+        all.filter(move |_| is_valid)
     }
 }
 
@@ -62,8 +102,12 @@ pub struct Permissions {
     /// The groups that it may join, each with the topics that the group may read. The name of a broadcast
     /// service covers the groups of all its processes.
     pub consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
-    /// The topics to which it may publish, also by `emit`. It may create them.
+    /// The topics to which it may publish, also by `emit`. It may create them, but not read or change them.
     pub publish: BTreeSet<TopicPattern>,
+    /// The topics that it owns. It may publish to them, and its schemas come before those of other publishers. With
+    /// the role `team`, it may also read, change and remove them.
+    #[serde(default)]
+    pub own: BTreeSet<TopicPattern>,
     /// The events per second that it may publish, schedule and emit in the whole cluster. `None` is no limit.
     pub publish_rate: Option<NonZeroU32>,
     #[serde(default)]
@@ -83,7 +127,7 @@ pub enum Role {
     Viewer,
     /// A viewer who also reads all payloads, state and error texts.
     Reader,
-    /// A viewer who also reads and operates the groups and topics of the credential.
+    /// A viewer who also reads and operates the groups of the credential, and the topics that it owns.
     Team,
     /// Everything that the token of the nodes allows.
     Admin,
@@ -133,12 +177,21 @@ impl fmt::Display for Role {
 
 impl Permissions {
     pub fn may_publish(&self, topic: &TopicName) -> bool {
-        self.publish.iter().any(|pattern| pattern.matches(topic))
+        self.published().any(|pattern| pattern.matches(topic))
+    }
+
+    pub fn owns(&self, topic: &TopicName) -> bool {
+        self.own.iter().any(|pattern| pattern.matches(topic))
+    }
+
+    /// Whether it owns the topic, or reads the topic in one of its groups.
+    pub fn may_read(&self, topic: &TopicName) -> bool {
+        self.owns(topic) || self.consume.keys().any(|group| self.may_consume(group, topic))
     }
 
     /// Whether only a prefix lets it publish to the topic. Then no operator has chosen that topic.
     pub fn may_publish_by_prefix(&self, topic: &TopicName) -> bool {
-        self.may_publish(topic) && self.publish.iter().all(|pattern| pattern.0 != topic.as_str())
+        self.may_publish(topic) && self.published().all(|pattern| pattern.0 != topic.as_str())
     }
 
     /// Whether it names the group, or the broadcast service to which the group belongs.
@@ -164,12 +217,18 @@ impl Permissions {
 
     /// Whether it may publish to the topic, or read the topic in one of its groups.
     pub fn may_use(&self, topic: &TopicName) -> bool {
-        self.may_publish(topic) || self.consume.keys().any(|group| self.may_consume(group, topic))
+        self.may_publish(topic) || self.may_read(topic)
     }
 
     /// The number of groups and patterns, which [`PERMISSIONS_MAX`](crate::limits::PERMISSIONS_MAX) limits.
     pub fn n_names(&self) -> usize {
-        self.publish.len() + self.consume.values().map(|topics| 1 + topics.len()).sum::<usize>()
+        let n_consumed: usize = self.consume.values().map(|topics| 1 + topics.len()).sum();
+        self.publish.len() + self.own.len() + n_consumed
+    }
+
+    /// The patterns of the topics to which it may publish.
+    fn published(&self) -> impl Iterator<Item = &TopicPattern> {
+        self.publish.iter().chain(&self.own)
     }
 
     /// The permissions that both sides have.
@@ -185,9 +244,15 @@ impl Permissions {
         let consume = self.consume.iter().filter_map(|(group, topics)| {
             Some((group.clone(), common_patterns(topics, other.consume.get(group)?)))
         });
+        let own = common_patterns(&self.own, &other.own);
+        let mut publish = common_patterns(&self.publish, &other.published().cloned().collect());
+        // A former owner may still publish.
+        let demoted = common_patterns(&self.own, &other.publish).into_iter();
+        publish.extend(demoted.filter(|it| !own.iter().any(|kept| kept.includes(it.as_str()))));
         Self {
             consume: consume.collect(),
-            publish: common_patterns(&self.publish, &other.publish),
+            publish,
+            own,
             publish_rate: self.publish_rate.into_iter().chain(other.publish_rate).min(),
             role: self.role.intersection(other.role),
         }
@@ -417,8 +482,45 @@ mod tests {
         let later = of(Role::Reader, &["pay.fees", "m*", "users"], 5);
         assert_eq!(old.intersection(&later), of(Role::Viewer, &["pay.fees", "mails"], 5));
         assert_eq!(old.intersection(&of(Role::Team, &["*", "pay.fees"], 0)), old);
+        let owner = Permissions { own: old.publish.clone(), ..of(Role::Team, &[], 0) };
+        assert_eq!(owner.intersection(&owner), owner);
+        assert_eq!(
+            [owner.intersection(&old), old.intersection(&owner)],
+            [old.clone(), old.clone()]
+        );
         let admin = of(Role::Admin, &[], 0);
         assert_eq!([admin.intersection(&old), old.intersection(&admin)], [old.clone(), old]);
+    }
+
+    #[test]
+    fn an_owner_may_publish_but_a_publisher_owns_and_reads_nothing() {
+        let only = |pattern: &str| BTreeSet::from([pattern.parse().unwrap()]);
+        let permissions =
+            Permissions { publish: only("payments"), own: only("shop.*"), ..Default::default() };
+        let rights = |name| {
+            let topic = topic(name);
+            [
+                permissions.may_publish(&topic),
+                permissions.may_read(&topic),
+                permissions.owns(&topic),
+            ]
+        };
+        assert_eq!(rights("payments"), [true, false, false]);
+        assert_eq!(rights("shop.carts"), [true, true, true]);
+    }
+
+    #[test]
+    fn a_rotation_renews_the_credential_but_not_its_old_secret() {
+        let [old, new] = [1, 2].map(|n| Verifier { stored_key: [n; 32], server_key: [n; 32] });
+        let expiry = Some(Expiry::after(0, 100));
+        let first = Credential { expiry, ..Credential::new(Permissions::default(), old, 0) };
+        let valid = |credential: &Credential, at_ms| Vec::from_iter(credential.verifiers(at_ms));
+        assert_eq!([valid(&first, 99), valid(&first, 100)], [vec![old], vec![]]);
+
+        let renewed = first.clone().rotated(new, 90, 1_000);
+        let expected = [vec![new, old], vec![new], vec![new], vec![]];
+        assert_eq!([99, 100, 189, 190].map(|at_ms| valid(&renewed, at_ms)), expected);
+        assert_eq!(valid(&first.rotated(new, 500, 1_000), 500), [new]);
     }
 
     #[test]

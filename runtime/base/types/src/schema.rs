@@ -41,11 +41,14 @@ impl SchemaOwner {
         (credential, permissions): (&CredentialName, &Permissions),
         topic: &TopicName,
     ) -> Result<(), Forbidden> {
-        let patterns = match self {
-            Self::Publisher(_) => Some(&permissions.publish),
-            Self::Consumer(group) => permissions.consume.get(group.as_str()),
+        let is_allowed = match self {
+            Self::Publisher(_) => permissions.may_publish(topic),
+            Self::Consumer(group) => {
+                let patterns = permissions.consume.get(group.as_str());
+                patterns.into_iter().flatten().any(|pattern| pattern.matches(topic))
+            }
         };
-        if patterns.into_iter().flatten().any(|pattern| pattern.matches(topic)) {
+        if is_allowed {
             return Ok(());
         }
         let (credential, topic) = (credential.clone(), topic.clone());
@@ -116,6 +119,8 @@ pub struct TopicTypes {
     pub readers: Vec<TopicReader>,
     /// The newest first.
     pub schemas: Vec<RegisteredSchema>,
+    /// The credentials of these schemas that own the topic.
+    pub topic_owners: BTreeSet<CredentialName>,
 }
 
 impl TopicTypes {
@@ -124,8 +129,22 @@ impl TopicTypes {
     ///
     /// These are the schemas of its publishers. If there are none, the schemas of consumers refuse only events that
     /// no group could decode. So a consumer can neither weaken a contract nor keep events from other groups.
+    ///
+    /// Once an owner of the topic has described the type, the schemas of credentials that only publish count for
+    /// nothing. So these can neither weaken the owner's contract nor refuse the events of other publishers.
     pub fn enforced(&self, event_type: &str) -> Vec<&RegisteredSchema> {
-        let of_type = || self.schemas.iter().filter(|schema| schema.event_type == event_type);
+        let all = || self.schemas.iter().filter(|schema| schema.event_type == event_type);
+        let is_of_owner = |schema: &RegisteredSchema| {
+            schema.credential.as_ref().is_some_and(|name| self.topic_owners.contains(name))
+        };
+        let is_described = all().any(is_of_owner);
+        let is_overruled = |schema: &RegisteredSchema| {
+            is_described
+                && schema.owner.is_publisher()
+                && schema.credential.is_some()
+                && !is_of_owner(schema)
+        };
+        let of_type = || all().filter(|schema| !is_overruled(schema));
         if of_type().any(|schema| schema.owner.is_publisher()) {
             return of_type().filter(|schema| schema.owner.is_publisher()).collect();
         }

@@ -166,6 +166,12 @@ impl<'a> Principal<'a> {
         if let Command::RegisterSchema { topic, schema } = command {
             return self.check_schema_owner(topic, &mut schema.owner);
         }
+        if let Command::CancelScheduled { topic, credential, .. } = command {
+            *credential = Some(self.credential.clone());
+            let name =
+                self.state.topic_name(*topic).ok_or(Refused::NoSuchTopic { topic: *topic })?;
+            return self.check_publish(name);
+        }
         match &*command {
             Command::CreateTopic { name } => self.check_publish(name),
             Command::Schedule { .. } => check_events().map(drop),
@@ -248,7 +254,7 @@ impl<'a> Principal<'a> {
                 None => return Err(Refused::Malformed),
             }
         }
-        // In the name of another caller, it could fill the share of that caller, or plant an answer.
+        // In the name of another credential, it could fill the share of that caller, plant an answer, or shift blame.
         if caller.is_some_and(|caller| caller != self.credential.as_str()) {
             return Err(Refused::Malformed);
         }

@@ -40,7 +40,7 @@ pub(crate) struct Claims {
     pub(crate) topics: BTreeSet<TopicId>,
     /// The groups that the events name as their emitters.
     pub(crate) emitters: BTreeSet<GroupName>,
-    /// The credential that the requests among them name as their caller.
+    /// The credential that the events name as their caller or their publisher.
     pub(crate) caller: Option<String>,
     /// A compressed batch with its decompressed events, which the dispatcher can use.
     pub(crate) batch: Option<Records>,
@@ -135,12 +135,18 @@ impl Claims {
         let is_valid = new.check().is_ok()
             // With another hash, the event would overtake the earlier events of its key.
             && event.key_hash == key_hash(new.key, new.id)
-            && event.origin().is_none()
-            && event.publisher().is_none();
+            && event.origin().is_none();
         let headers = headers::parse(new.headers).ok().filter(|_| is_valid)?;
-        self.emitters.extend(headers::emitter(&headers));
+        self.emitters.extend(headers::claimed_emitters(&headers));
+        if let Some(publisher) = event.publisher() {
+            self.add_caller(publisher)?;
+        }
         let Some(address) = event.reply_address() else { return Some(()) };
-        let caller = address.caller?;
+        self.add_caller(address.caller?)
+    }
+
+    /// `None` if the events name two credentials.
+    fn add_caller(&mut self, caller: &str) -> Option<()> {
         (self.caller.get_or_insert_with(|| caller.to_owned()) == caller).then_some(())
     }
 }

@@ -6,7 +6,7 @@ use tidings_api::{CredentialInfo, IssuedCredential, time_text};
 use tidings_node::error::{CallError, CommandError};
 use tidings_node::lifecycle::instance::Secret;
 use tidings_state_machine::StateMachine;
-use tidings_types::credential::{Credential, Permissions};
+use tidings_types::credential::{Credential, Expiry, Permissions};
 use tidings_types::layout::command::{Command, CredentialChange};
 use tidings_types::name::CredentialName;
 use tidings_types::seam::millis;
@@ -38,7 +38,7 @@ impl Admin {
         found.ok_or_else(|| FindError::NotFound { what: format!("credential {name}") })
     }
 
-    /// Creates a credential with a new secret.
+    /// Creates a credential with a new secret. Without a `lifetime`, it is valid until it is revoked.
     ///
     /// # Errors
     /// If the credential exists, a limit is reached, or the command fails.
@@ -46,10 +46,12 @@ impl Admin {
         &self,
         name: &CredentialName,
         permissions: Permissions,
+        lifetime: Option<Duration>,
     ) -> Result<IssuedCredential, FindError> {
         let secret = Secret::generate(name.clone());
         let (verifier, issued_ms) = (secret.verifier(), self.node.wall_ms());
-        let credential = Credential::new(permissions, verifier, issued_ms);
+        let expiry = lifetime.map(|lifetime| Expiry::after(issued_ms, millis(lifetime)));
+        let credential = Credential { expiry, ..Credential::new(permissions, verifier, issued_ms) };
         self.change_credential(name, CredentialChange::Create(credential)).await?;
         Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
     }
@@ -67,8 +69,22 @@ impl Admin {
         self.credential(name).await
     }
 
-    /// Gives a credential a new secret. The replaced secret stays valid for `keep_old`, and all earlier secrets
-    /// become invalid at once.
+    /// Lets a credential expire after a lifetime that begins now, or never. Its secrets stay.
+    ///
+    /// # Errors
+    /// If the credential does not exist, or the command fails.
+    pub async fn set_expiry(
+        &self,
+        name: &CredentialName,
+        lifetime: Option<Duration>,
+    ) -> Result<CredentialInfo, FindError> {
+        let expiry = lifetime.map(|lifetime| Expiry::after(self.node.wall_ms(), millis(lifetime)));
+        self.change_credential(name, CredentialChange::SetExpiry(expiry)).await?;
+        self.credential(name).await
+    }
+
+    /// Gives a credential a new secret, and its whole lifetime again. The replaced secret stays valid for `keep_old`,
+    /// and all earlier secrets become invalid at once.
     ///
     /// # Errors
     /// If the credential does not exist, or the command fails.
@@ -108,6 +124,7 @@ impl Admin {
             CredentialChange::SetPermissions(_) => "set_permissions",
             CredentialChange::Rotate { .. } => "rotate",
             CredentialChange::Revoke => "revoke",
+            CredentialChange::SetExpiry(_) => "set_expiry",
         };
         self.node.run(Command::ChangeCredential { name: name.clone(), change }).await?;
         info!(credential = name.as_str(), action, "credential changed");
@@ -116,12 +133,15 @@ impl Admin {
 }
 
 fn describe(state: &StateMachine, name: &CredentialName, wall_ms: u64) -> Option<CredentialInfo> {
-    let Credential { permissions, issued_ms, previous, .. } = state.credential(name)?;
-    let old_expires_ms = previous.map(|old| old.expires_ms).filter(|&at_ms| wall_ms < at_ms);
+    let Credential { permissions, issued_ms, previous, expiry, .. } = state.credential(name)?;
+    let end_ms = expiry.map_or(u64::MAX, |expiry| expiry.at_ms);
+    let old_expires_ms =
+        previous.map(|old| old.expires_ms.min(end_ms)).filter(|&at_ms| wall_ms < at_ms);
     Some(CredentialInfo {
         name: name.to_string(),
         permissions: permissions.clone().into(),
         issued_at: time_text(*issued_ms),
+        expires_at: expiry.map(|expiry| time_text(expiry.at_ms)),
         old_secret_expires_at: old_expires_ms.map(time_text),
         instances: state.instances().filter(|(_, it)| it.credential.as_ref() == Some(name)).count()
             as u64,

@@ -19,6 +19,7 @@ use crate::problems::losses::EVENTS_LOST;
 use crate::problems::text::{count, problem};
 
 pub(crate) mod cell;
+pub(crate) mod credentials;
 pub(crate) mod cycle;
 pub(crate) mod disk;
 pub(crate) mod duplicates;

@@ -24,6 +24,7 @@ use crate::bridges::{bridge_check, cell_info, merge_bridges};
 use crate::history::{SAMPLE_INTERVAL, Sample};
 use crate::lock::lock;
 use crate::problems::cell::{divided_states, unlisted_topics};
+use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
@@ -146,6 +147,7 @@ impl Admin {
         let wall_ms = self.node.wall_ms();
         problems.extend(self.node.read_state(move |it| overdue_schedules(it, wall_ms)).await?);
         problems.extend(self.node.read_state(move |it| schedules_ahead(it, wall_ms)).await?);
+        problems.extend(self.node.read_state(move |it| expiring_credentials(it, wall_ms)).await?);
         problems.extend(self.duplicate_window_problems().await?);
         problems.extend(groups.iter().flat_map(|group| self.emit_problems(group, &view)));
         let cell = self.node.read_state(|state| state.cell_settings()).await?;

@@ -12,8 +12,7 @@ use std::net::IpAddr;
 
 use axum::http::{HeaderMap, Uri, header};
 use subtle::ConstantTimeEq;
-use tidings_api::routes::Route;
-use tidings_api::{CancelQuery, Permission};
+use tidings_api::Permission;
 use tidings_node::handle::NodeHandle;
 use tidings_node::http_consumers::LeaseId;
 use tidings_node::lifecycle::instance::Secret;
@@ -23,7 +22,7 @@ use crate::caller::{Action, Caller, invalid_secret};
 use crate::error_codes;
 use crate::identity::Identity;
 use crate::limits::TOKEN_BYTES_MIN;
-use crate::params::{group, query, topic};
+use crate::params::{group, topic};
 use crate::problem::Problem;
 use crate::routes::Matched;
 
@@ -95,7 +94,8 @@ pub(crate) async fn authorize(
         return Ok((caller, if is_checked { Identity::of_token() } else { Identity::default() }));
     };
     let decide = || {
-        let permissions = node.authenticate(secret).ok_or_else(invalid_secret)?.permissions.clone();
+        let credential = node.authenticate(secret).ok_or_else(|| invalid_secret(node, secret))?;
+        let permissions = credential.permissions.clone();
         let identity = Identity { name: Some(secret.name().clone()), permissions };
         check_role(&identity, matched, uri).map(|action| (identity, action))
     };
@@ -153,21 +153,15 @@ fn check_role(identity: &Identity, matched: Matched, uri: &Uri) -> Result<Option
             let roles = if needed == Permission::GroupReader { "reader or admin" } else { "admin" };
             format!("the role {roles}, or a team that has the group {group}")
         }
-        (Permission::TopicReader, _) => match topic(param("{topic}"))? {
-            topic if identity.can_read_topic(topic.as_str()) => return Ok(None),
-            topic if topic.is_audit() => "the role reader or admin".to_owned(),
-            topic => format!("the role reader or admin, or a team that uses the topic {topic}"),
-        },
-        (Permission::TopicOwner, role) => {
-            let name = match matched.route {
-                Some(Route::CancelScheduled) => query::<CancelQuery>(uri)?.topic,
-                _ => Some(param("{topic}")),
-            };
-            match name.map(topic).transpose()? {
-                Some(it) if role == Role::Team && permissions.may_publish(&it) => return Ok(None),
-                Some(topic) => format!("the role admin, or a team that publishes to {topic}"),
-                None => "the role admin, or a team that names one of its topics".to_owned(),
+        (Permission::TopicReader, _) => {
+            return identity.clear_topic(&topic(param("{topic}"))?).map(|_| None);
+        }
+        (Permission::TopicOwner, _) => {
+            let topic = topic(param("{topic}"))?;
+            if identity.can_operate_topic(&topic) {
+                return Ok(None);
             }
+            format!("the role admin, or a team that owns the topic {topic}")
         }
     };
     Err(identity.refusal(&needed))
@@ -215,6 +209,7 @@ fn is_local(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderName, HeaderValue, Method};
+    use tidings_api::routes::Route;
 
     use super::*;
 

@@ -6,9 +6,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use axum::http::Uri;
 use serde::de::DeserializeOwned;
 use tidings_admin::Admin;
 use tidings_api::routes::Route;
@@ -18,9 +16,10 @@ use tidings_node::handle::publish::RawPublisher;
 use tidings_node::http_consumers::Leases;
 use tidings_types::share::Share;
 
+pub(crate) use self::response::{ApiResult, Reply};
+use self::response::{cleared, description, json, ok, ok_cleared, ok_for, untyped};
 use crate::body::{BodyBudget, RequestBody};
 use crate::caller::Caller;
-use crate::conceal::Conceal;
 use crate::event_request::json_problem;
 use crate::identity::Identity;
 use crate::limits::{BODIES_BYTES_MAX, COMMAND_BYTES_MAX};
@@ -43,8 +42,8 @@ pub(crate) mod probes;
 pub(crate) mod publish;
 mod replies;
 pub(crate) mod reports;
+mod response;
 pub(crate) mod scheduled;
-
 pub(crate) mod schedules;
 pub(crate) mod schemas;
 pub(crate) mod services;
@@ -182,34 +181,4 @@ impl<E> Incoming<E> {
     fn caller(&self) -> Caller {
         Caller::of(self.http.extensions())
     }
-}
-
-/// A response whose body is a `T`.
-pub(crate) struct Reply<T>(Response, PhantomData<T>);
-
-impl<T> IntoResponse for Reply<T> {
-    fn into_response(self) -> Response {
-        self.0
-    }
-}
-
-pub(crate) type ApiResult<T = ()> = Result<Reply<T>, Problem>;
-
-/// A response that the compiler cannot compare with its route: it is no JSON, or is written without a copy.
-fn untyped<T>(response: impl IntoResponse) -> ApiResult<T> {
-    Ok(Reply(response.into_response(), PhantomData))
-}
-
-fn json<T: Serialize>(status: StatusCode, value: &T) -> ApiResult<T> {
-    let body = serde_json::to_vec(value).expect("what a node shows is always JSON");
-    untyped((status, [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], body))
-}
-
-fn ok<T: Serialize>(value: &T) -> ApiResult<T> {
-    json(StatusCode::OK, value)
-}
-
-/// Responds without the data that the caller may not read.
-fn ok_for<T: Serialize + Conceal>(identity: &Identity, value: T) -> ApiResult<T> {
-    ok(&value.shown_to(identity))
 }

@@ -1,9 +1,10 @@
-//! Records each change by an operator in the audit topic, at the node that gets the request.
+//! Records each change and each backup by an operator in the audit topic, at the node that gets the request.
 //!
 //! The first record is committed before the change is tried, so neither a crash nor a closed connection can hide a
 //! change. Records cannot be erased, so they have no keys, payloads, state, secrets or free text.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -19,6 +20,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_types::credential::Role;
 use tidings_types::effect::Refused;
 use tidings_types::event::ID_BYTES;
+use tidings_types::name::CredentialName;
 use tokio::time::timeout;
 use tracing::warn;
 
@@ -33,7 +35,7 @@ use crate::problem::Problem;
 
 /// The fields of queries and bodies that are recorded. A new field stays out until it is known to have no data.
 const RECORDED: &str = "age all bytes compact consume cron dead_letter_bytes delete_state discard_unhandled dry_run \
-    events groups keep_newest keep_old_ms keep_state limit name nodes offset overrun owner partition publish \
+    events expires_in_ms groups keep_newest keep_old_ms keep_state limit name nodes offset overrun own owner partition publish \
     publish_rate role since state_bytes successor to topic topics type until where zone";
 /// The bytes of all arguments in one record.
 const ARGUMENTS_BYTES_MAX: usize = 8 << 10;
@@ -45,15 +47,49 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 /// How long a request waits for a record that is no condition for its change.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// A backup takes thousands of requests. One record stands for the pages that its caller reads within this time.
+const BACKUP_PAGES_RECORDED_FOR: Duration = Duration::from_secs(600);
+
 type Arguments = BTreeMap<String, Value>;
 
-/// Whether an admitted request is a change by an operator, and not the daily work of a service.
-pub(crate) fn is_change(route: Route, request: &Request) -> bool {
+/// When this node has last recorded a request for a backup, by the credential of the caller. Times are monotonic.
+#[derive(Debug, Default)]
+pub(crate) struct RecentBackups(Mutex<BTreeMap<Option<CredentialName>, Duration>>);
+
+impl RecentBackups {
+    /// Whether a request needs a record. The first request of a backup always does. A client can also ask for pages
+    /// alone, or continue at another node.
+    fn admit(&self, route: Route, caller: Option<CredentialName>, now: Duration) -> bool {
+        let mut recorded = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        recorded.retain(|_, at| now < *at + BACKUP_PAGES_RECORDED_FOR);
+        let is_page =
+            matches!(route, Route::ExportEvents | Route::ExportRows | Route::ExportEntries);
+        if is_page && recorded.contains_key(&caller) {
+            return false;
+        }
+        if is_page || route == Route::ExportState {
+            recorded.insert(caller, now);
+        }
+        true
+    }
+}
+
+/// Whether an admitted request is a change or a backup by an operator, and not the daily work of a service.
+pub(crate) fn needs_record(
+    node: &NodeHandle,
+    backups: &RecentBackups,
+    route: Route,
+    request: &Request,
+) -> bool {
     match route {
+        _ if is_backup(route) => {
+            let caller = Identity::of(request.extensions()).name;
+            backups.admit(route, caller, node.now())
+        }
         Route::Publish | Route::Lease | Route::Report | Route::StopClient | Route::AdvanceTime => {
             false
         }
-        Route::CreateTopic | Route::RegisterSchema => {
+        Route::CreateTopic | Route::RegisterSchema | Route::CancelScheduled => {
             matches!(Identity::of(request.extensions()).role(), Role::Team | Role::Admin)
         }
         _ => route.method() != Method::GET,
@@ -93,7 +129,7 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
         let n_bytes = 2 * (to_json(&record).len() + RECORD_OVERHEAD_BYTES);
         node.shares().count_audit(credential, n_bytes as u32)?;
     }
-    if matches!(route, Route::ContinueWithout | Route::DrainNode) {
+    if matches!(route, Route::ContinueWithout | Route::DrainNode) || is_backup(route) {
         // These must also work while the cluster can store nothing.
         try_to_store(node, record.clone()).await;
     } else {
@@ -113,8 +149,12 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     Ok(response)
 }
 
+fn is_backup(route: Route) -> bool {
+    route.method() == Method::GET && route.pattern().starts_with("/v1/backup/")
+}
+
 fn has_settings_in_body(route: Route) -> bool {
-    route.method() != Method::DELETE
+    ![Method::GET, Method::DELETE].contains(&route.method())
         && !matches!(route, Route::SetState | Route::EditDeadLetter | Route::RegisterSchema)
 }
 

@@ -1,6 +1,7 @@
 //! The caller of a request, the actions that its credential allows, and the work that it may cause.
 
 use axum::http::{Extensions, HeaderMap, header};
+use tidings_api::time_text;
 use tidings_core::error::PublishError;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
@@ -77,7 +78,7 @@ impl Caller {
         tokio::select! {
             biased;
             done = waiting => Ok(done),
-            () = node.revoked(secret) => Err(invalid_secret()),
+            () = node.revoked(secret) => Err(invalid_secret(node, secret)),
         }
     }
 
@@ -139,7 +140,7 @@ impl Caller {
         events: &[EventRequest<'_>],
     ) -> Result<(), Problem> {
         let Self::Service(secret) = self else { return Ok(()) };
-        let groups: Vec<_> = events.iter().filter_map(EventRequest::emitter).collect();
+        let groups: Vec<_> = events.iter().flat_map(EventRequest::claimed_emitters).collect();
         if groups.is_empty() {
             return Ok(());
         }
@@ -186,7 +187,7 @@ impl Caller {
         });
         let (found, wall_ms) = (found.await?, node.wall_ms());
         let valid = found.filter(|(it, _)| it.verifiers(wall_ms).any(|key| secret.matches(&key)));
-        let (valid, read_topics) = valid.ok_or_else(invalid_secret)?;
+        let (valid, read_topics) = valid.ok_or_else(|| invalid_secret(node, secret))?;
         let (permissions, credential) = (valid.permissions, secret.name().clone());
         let forbidden = match action {
             Action::Publish(topic) if topic.is_internal() => {
@@ -210,8 +211,17 @@ impl Caller {
     }
 }
 
-pub(crate) fn invalid_secret() -> Problem {
-    let detail = "the credential does not exist, is revoked, or has another secret";
+/// Only the holder of the right secret learns that its credential has expired.
+pub(crate) fn invalid_secret(node: &NodeHandle, secret: &Secret) -> Problem {
+    let detail = match node.expiry_of(secret).filter(|expiry| expiry.at_ms <= node.wall_ms()) {
+        Some(expiry) => format!(
+            "the credential {name} has expired at {}; an administrator can renew it with \
+             `tidings credential rotate {name} --keep-old 0s`",
+            time_text(expiry.at_ms),
+            name = secret.name(),
+        ),
+        None => "the credential does not exist, is revoked, or has another secret".to_owned(),
+    };
     Problem::new(error_codes::NO_TOKEN, detail)
 }
 

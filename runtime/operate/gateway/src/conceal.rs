@@ -2,12 +2,14 @@
 //!
 //! Data are payloads, headers, and all texts that a service has written: an error or a panic can quote a payload.
 //! Names, ids, keys and numbers stay. Routes that return little else than data are refused instead.
+//! The type of each response needs one of the two traits here, unless its handler has a
+//! [`Clearance`](crate::identity::Clearance).
 
 use serde_json::value::{RawValue, to_raw_value};
 use tidings_api::{
     BridgeInfo, ChainInfo, DeadLetterInfo, DeadLetterList, DeliveryHistoryInfo, EventInfo,
     GroupDeliveryInfo, GroupInfo, IncidentInfo, InstanceInfo, NodeInfo, OverviewInfo, ProblemInfo,
-    ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
+    RetryingList, ScheduleInfo, ScheduledList, ServiceInfo, StatusInfo,
 };
 use tidings_node::shared::bridge_status::bridge_group;
 use tidings_node::telemetry::observer::IncidentKind;
@@ -15,6 +17,51 @@ use tidings_node::telemetry::observer::IncidentKind;
 use crate::identity::Identity;
 
 const HIDDEN: &str = "(hidden from your role)";
+
+/// A response that its caller may see as it is. A type that gets a field with data must implement [`Conceal`] instead.
+pub(crate) trait NoData {}
+
+impl<T: NoData> NoData for Vec<T> {}
+
+macro_rules! no_data {
+    ($($name:ident,)*) => { $(impl NoData for tidings_api::$name {})* };
+}
+
+// These have only names, ids, keys, numbers, schemas and texts of the node.
+no_data! {
+    AdvanceInfo,
+    CallerInfo,
+    CancelInfo,
+    CredentialInfo,
+    DiscardInfo,
+    Empty,
+    EraseInfo,
+    ErasureList,
+    ErrorCodeInfo,
+    ForgetInfo,
+    HistoryInfo,
+    NodeChangeInfo,
+    ReadinessInfo,
+    RedriveInfo,
+    RegistrationInfo,
+    RemovedSchemasInfo,
+    ResetInfo,
+    RestartInfo,
+    RetryInfo,
+    SeekInfo,
+    StateEditInfo,
+    SubscriptionInfo,
+    TopicChangeInfo,
+    TopicInfo,
+    TopicTypesInfo,
+}
+
+// These also have something that was made for this caller: its secret, the faults of its report, or its reply.
+no_data! {
+    IssuedCredential,
+    LeaseStateInfo,
+    PublishedInfo,
+}
 
 /// A response, or a part of one, that can have data.
 pub(crate) trait Conceal: Sized {
@@ -169,6 +216,13 @@ impl Conceal for DeadLetterInfo {
     }
 }
 
+/// The list does not name its group, so the handler needs a clearance to show the errors.
+impl Conceal for RetryingList {
+    fn conceal(&mut self, _: &Identity) {
+        hide(self.events.iter_mut().map(|event| &mut event.message));
+    }
+}
+
 impl Conceal for ScheduledList {
     fn conceal(&mut self, from: &Identity) {
         for event in self.events.iter_mut().filter(|it| !from.can_read_topic(&it.topic)) {
@@ -185,7 +239,7 @@ impl Conceal for ScheduleInfo {
     }
 }
 
-pub(crate) fn hide<'a>(texts: impl IntoIterator<Item = &'a mut String>) {
+fn hide<'a>(texts: impl IntoIterator<Item = &'a mut String>) {
     texts.into_iter().filter(|text| !text.is_empty()).for_each(|text| HIDDEN.clone_into(text));
 }
 

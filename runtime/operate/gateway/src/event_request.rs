@@ -62,9 +62,9 @@ impl EventRequest<'_> {
         }
     }
 
-    /// The group that has emitted the event, according to its headers.
-    pub(crate) fn emitter(&self) -> Option<GroupName> {
-        headers::emitter(&headers::parse(&self.headers).ok()?)
+    /// The groups that its headers name as its emitter.
+    pub(crate) fn claimed_emitters(&self) -> Vec<GroupName> {
+        headers::claimed_emitters(&headers::parse(&self.headers).unwrap_or_default())
     }
 
     /// Makes the event a request. A new id counts as chosen, because the caller may repeat the request with it.

@@ -23,7 +23,7 @@ use tidings_node::handle::NodeHandle;
 
 use crate::access::{AccessControl, authorize};
 use crate::api::Api;
-use crate::audit;
+use crate::audit::{self, RecentBackups};
 use crate::connections::Connection;
 use crate::error_codes;
 use crate::forward;
@@ -68,6 +68,7 @@ struct NodeApi {
     access: AccessControl,
     handlers: Api,
     admin: Arc<Admin>,
+    backups: RecentBackups,
 }
 
 impl NodeApi {
@@ -99,7 +100,8 @@ impl RequestHandler {
         let api = Api::new(Arc::clone(&admin));
         let node = admin.node().clone();
         let cluster = node.cluster_id().try_into().expect("an id has only hexadecimal digits");
-        let parts = NodeApi { cluster, access, handlers: api.clone(), admin };
+        let backups = RecentBackups::default();
+        let parts = NodeApi { cluster, access, handlers: api.clone(), admin, backups };
         Self { api: Some(parts), ..Self::with(router(api), &node, users) }
     }
 
@@ -137,10 +139,13 @@ impl RequestHandler {
         self.api.iter().for_each(|api| api.handlers.live().close());
     }
 
-    /// Answers a request to the node's own routes, and records it if it is a change.
+    /// Answers a request to the node's own routes, and records it if it is a change or a backup.
     async fn answer_admitted(&self, matched: Matched, request: Request) -> Response {
         let answer = |request| answer_ours(&self.ours, request);
-        match self.api.as_ref().zip(matched.route.filter(|&it| audit::is_change(it, &request))) {
+        let recorded = self.api.as_ref().zip(matched.route).filter(|(api, route)| {
+            audit::needs_record(api.admin.node(), &api.backups, *route, &request)
+        });
+        match recorded {
             // Boxed, because most requests are no changes, and their futures should stay small.
             Some((api, route)) => Box::pin(audit::recorded(&api.handlers, route, request, answer))
                 .await

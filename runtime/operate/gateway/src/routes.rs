@@ -108,6 +108,7 @@ handlers! {
     ShowCredential: UpToDateNode, credentials::show;
     RevokeCredential: UpToDateNode, credentials::revoke;
     SetPermissions: UpToDateNode, credentials::set_permissions;
+    SetExpiry: UpToDateNode, credentials::set_expiry;
     RotateCredential: UpToDateNode, credentials::rotate;
     ListSchemas: UpToDateNode, schemas::list;
     ShowSchemas: UpToDateNode, schemas::show;

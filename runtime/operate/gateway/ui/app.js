@@ -88,20 +88,24 @@ const ROLES = {
     'You can look at the whole cluster, and change nothing. Payloads, state and error texts are hidden.',
   reader:
     'You can look at the whole cluster, with payloads, state and error texts, and change nothing.',
-  team: 'You can look at the whole cluster. You can read and operate only your own groups and topics, and your changes are recorded.',
+  team: 'You can look at the whole cluster. You can read and operate only your groups and the topics that you own, and your changes are recorded.',
   admin: 'You can see and change everything. Your changes are recorded.',
 };
 
 function openCaller() {
-  const { name, role, consume, publish } = state.caller;
-  const own = (label, names) => (names.length ? h('p', `${label}: ${names.join(', ')}.`) : null);
+  const { name, role, consume, publish, own, expires_at: expiresAt } = state.caller;
+  const line = (label, names) => (names.length ? h('p', `${label}: ${names.join(', ')}.`) : null);
   openDialog(() =>
     h(
       'div',
       h('h2', `${name ?? 'The token of the nodes'} has the role ${role}`),
       h('p', ROLES[role]),
-      own('Your groups', Object.keys(consume)),
-      own('Your topics', publish),
+      line('Your groups', Object.keys(consume)),
+      line('You own the topics', own),
+      line(own.length ? 'You can also publish to' : 'You can publish to', publish),
+      expiresAt
+        ? h('p', `Your credential expires on ${new Date(expiresAt).toLocaleString()}.`)
+        : null,
       h(
         'div.actions',
         h('button.button', { onclick: signOut }, 'Sign out'),

@@ -189,10 +189,10 @@ export function signOut() {
 
 /** Whether the role shows the events of a topic. The node decides; this only spares requests that it would refuse. */
 export function canRead(topic) {
-  const { role, publish, consume } = state.caller;
+  const { role, own, consume } = state.caller;
   if (role !== 'team') return role !== 'viewer';
   const matches = (it) => (it.endsWith('*') ? topic.startsWith(it.slice(0, -1)) : it === topic);
-  return [...publish, ...Object.values(consume).flat()].some(matches);
+  return [...own, ...Object.values(consume).flat()].some(matches);
 }
 
 // Values that follow from a tick

@@ -197,7 +197,7 @@ impl Publisher {
     ///
     /// Restarts neither lose nor repeat it. `time` is compared with the time on which the nodes agree;
     /// for a delay, add it to [`ServiceContext::now`](crate::context::ServiceContext::now), which
-    /// is that time. `tidings scheduled ls` lists such events, and `tidings scheduled cancel`
+    /// is that time. `tidings scheduled ls` lists such events, and [`cancel`](Self::cancel)
     /// deletes them.
     ///
     /// An event [with an id](Event::with_id) is a duplicate only of another scheduled event, for as long
@@ -221,6 +221,20 @@ impl Publisher {
         let time_ms = duplicate.map_or(time_ms, |duplicate| duplicate.original);
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
         Ok(Scheduled { id, time, is_duplicate: duplicate.is_some() })
+    }
+
+    /// Deletes the scheduled event with this id from the topic of `E`, so that it is never published. Returns `false`
+    /// if no such event waits, for example because it was due.
+    ///
+    /// In an instance, it finds only the events that its credential has scheduled, and those that its services have
+    /// emitted for later. A program that is a node has no credential, and finds the events of all publishers.
+    ///
+    /// # Errors
+    /// [`PublishError::Topic`] if the credential may not publish to the topic, and [`PublishError::Node`] if no leader
+    /// answers. The event may still be cancelled if [`PublishError::retry`] returns `Unknown`.
+    pub async fn cancel<E: Event>(&self, id: &str) -> Result<bool, PublishError> {
+        let topic = self.topic_of(&EventType::of::<E>()).await?;
+        Ok(self.node.cancel_scheduled(topic, id).await? > 0)
     }
 
     /// Publishes all events or none, in order and with consecutive offsets. Duplicates are left out.

@@ -177,6 +177,28 @@ export class Client {
   }
 
   /**
+   * Deletes a scheduled event, so that it is never published. Returns `false` if no such event waits, for example
+   * because it was due. With a credential, it finds only the events that this credential has scheduled, and those
+   * that its services have emitted for later.
+   *
+   * @throws {RequestError} if several topics have the id and `topic` names none. If its `retry` is `unknown`, the
+   * event may be cancelled.
+   */
+  async cancel(id: string, options: CallOptions & { topic?: string } = {}): Promise<boolean> {
+    const { topic, signal } = options;
+    const path = route`/v1/scheduled/${id}` + (topic ? route`?topic=${topic}` : "");
+    try {
+      await this.#send({ method: "DELETE", path, signal }, this.#deadline(options));
+      return true;
+    } catch (error) {
+      // After an attempt without an answer, the event may be missing because that attempt has cancelled it.
+      const isCertain = error instanceof RequestError && error.retry !== "unknown";
+      if (isCertain && hasCode(error, NOT_FOUND)) return false;
+      throw error;
+    }
+  }
+
+  /**
    * Publishes an event, and returns the reply of one service once that is committed. A repeat with the same
    * `id` gets the same reply.
    *

@@ -608,9 +608,12 @@ fn publishing_command(op: Op, model: &Model) -> Command {
         Op::Schedule { topic, n_events } => {
             Command::Schedule { records: scheduled_records(topic, n_events).to_vec() }
         }
-        Op::CancelScheduled => {
-            Command::CancelScheduled { topic: TopicId::new(1), id: "e0".to_owned(), key: None }
-        }
+        Op::CancelScheduled => Command::CancelScheduled {
+            topic: TopicId::new(1),
+            id: "e0".to_owned(),
+            key: None,
+            credential: None,
+        },
         Op::RemoveScheduled { choices, n_since } => {
             let removed = || model.scheduled().zip(&choices).filter(|(_, choice)| choice.0);
             let released = removed().filter(|(_, choice)| choice.1);

@@ -160,13 +160,19 @@ impl StateMachine {
             TopicReader {
                 group: group.name.clone(),
                 types: filters.iter().filter_map(|it| it.event_type.clone()).collect(),
-                // A bridge declares no filters.
                 takes_every_type: group.filters.is_empty() || !filters.with_type(None).is_empty(),
             }
         };
         let readers = name.into_iter().flat_map(|name| self.readers_by_name(name));
         let readers = readers.filter_map(|id| self.groups.get(&id)).map(reader).collect();
-        TopicTypes { readers, schemas: self.schemas.of(topic).to_vec() }
+        let schemas = self.schemas.of(topic).to_vec();
+        let is_owner = |credential: &&CredentialName| {
+            let found = self.credential(credential).zip(self.topic_name(topic));
+            found.is_some_and(|(credential, topic)| credential.permissions.owns(topic))
+        };
+        let credentials = schemas.iter().filter_map(|schema| schema.credential.as_ref());
+        let topic_owners = credentials.filter(is_owner).cloned().collect();
+        TopicTypes { readers, schemas, topic_owners }
     }
 
     /// A group that keeps a topic from being removed. A pattern does so only until its group has handled all events.

@@ -181,6 +181,8 @@ struct ServiceTable {
     consume: BTreeMap<GroupName, BTreeSet<TopicPattern>>,
     #[serde(default)]
     publish: BTreeSet<TopicPattern>,
+    #[serde(default)]
+    own: BTreeSet<TopicPattern>,
     publish_rate: Option<NonZeroU32>,
     #[serde(default)]
     env: BTreeMap<String, String>,
@@ -447,6 +449,7 @@ impl ProjectService {
             instances,
             consume,
             publish,
+            own,
             publish_rate,
             env,
             port,
@@ -480,7 +483,13 @@ impl ProjectService {
             arguments: arguments.to_vec(),
             work_dir: dir.to_owned(),
             n_instances: instances.unwrap_or(1),
-            permissions: Permissions { consume, publish, publish_rate, ..Permissions::default() },
+            permissions: Permissions {
+                consume,
+                publish,
+                own,
+                publish_rate,
+                ..Permissions::default()
+            },
             env,
             first_port: port.filter(|port| *port != 0),
             has_data_dir: data_dir,

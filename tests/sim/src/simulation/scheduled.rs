@@ -115,6 +115,7 @@ impl Simulation {
             topic,
             id,
             key: None,
+            credential: None,
         }));
     }
 

@@ -34,6 +34,7 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
     let types = TopicTypes {
         schemas: schemas.iter().map(schema).collect(),
         readers: groups.iter().map(reader).collect(),
+        ..TopicTypes::default()
     };
     TopicRules::new(types, CompiledSchemas::default())
 }

@@ -14,7 +14,7 @@ use super::erasure_scope::{ErasureCut, ErasureScope};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use crate::cell::CellSettings;
 use crate::codec;
-use crate::credential::{Credential, Permissions, Verifier};
+use crate::credential::{Credential, Expiry, Permissions, Verifier};
 use crate::cron::{ScheduleChange, ScheduleRequest};
 use crate::disk_share::DiskShares;
 use crate::filter::EventFilters;
@@ -176,6 +176,8 @@ pub enum Command {
         id: String,
         /// Selects one of these events.
         key: Option<ScheduleKey>,
+        /// Selects the events that this credential has scheduled, or that its groups have emitted.
+        credential: Option<CredentialName>,
     },
     /// Removes filters that a group remembers. Their events then no longer wait for a member that handles them, and
     /// the group leaves the topics that it has read only through their patterns. The proposer has found at most
@@ -327,6 +329,8 @@ pub enum CredentialChange {
         keep_old_ms: u64,
     },
     Revoke,
+    /// Replaces the expiry, and keeps the secrets.
+    SetExpiry(Option<Expiry>),
 }
 
 /// How a service changes the event types that its group remembers. Each type comes with its topics.

@@ -5,7 +5,7 @@
 //! ```text
 //!   0xffff u16 · partition u32 · offset u64 · session u64 · fence u64   (only in a copy)
 //!   0xfffe u16 · group length u8 · caller length u8 · group · caller    (only in a request)
-//!   0xfffd u16 · length u8 · publisher                                  (only from a named client over HTTP)
+//!   0xfffd u16 · length u8 · publisher                                  (from a named client over HTTP, or scheduled by an instance)
 //!   name length u16 · value length u16 · name · value                   (for each header)
 //! ```
 //!
@@ -134,7 +134,7 @@ fn split_address(encoded: &[u8]) -> (&[u8], &[u8]) {
 }
 
 impl Event {
-    /// The credential or the program that has published the event over HTTP.
+    /// The credential or the program that has published the event over HTTP, or scheduled it from an instance.
     pub fn publisher(&self) -> Option<&str> {
         split_publisher(self.headers()).map(|(publisher, _)| publisher)
     }
@@ -212,11 +212,21 @@ fn start_of(text: &str) -> &str {
     ends.filter_map(|end| text.get(..end)).next().unwrap_or_default()
 }
 
-/// The group that has emitted an event, according to its parsed headers. Others rely on that, so a credential
-/// may name only its own groups in this way.
+/// The group that has emitted an event, according to its parsed headers.
 pub fn emitter(headers: &[(&str, &str)]) -> Option<GroupName> {
     let get = |name| headers.iter().find(|header| header.0 == name).map(|header| header.1);
     GroupName::new(get(CAUSE).and(get(SOURCE))?).ok()
+}
+
+/// All groups that a reader could take for the [`emitter`]. A credential may name only its own groups in this way.
+///
+/// Some readers ignore the case of names, and some take the last of two headers with one name.
+pub fn claimed_emitters(headers: &[(&str, &str)]) -> Vec<GroupName> {
+    if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(CAUSE)) {
+        return Vec::new();
+    }
+    let sources = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(SOURCE));
+    sources.filter_map(|(_, value)| GroupName::new(*value).ok()).collect()
 }
 
 /// Parses all names and values.

@@ -202,7 +202,8 @@ fn publishing() -> impl Strategy<Value = Command> {
         scheduled().prop_map(|ScheduledRef { topic, id, key, .. }| Command::CancelScheduled {
             topic,
             id,
-            key: Some(key)
+            key: Some(key),
+            credential: None,
         }),
         (
             any::<u64>(),

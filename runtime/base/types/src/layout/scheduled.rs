@@ -4,18 +4,27 @@
 //!
 //! ```text
 //!   Table::Scheduled      at_ms u64 · sequence u64                    a records section with the event
-//!   Table::ScheduledIds   id len u8 · id · at_ms u64 · sequence u64   size of the event u32
+//!   Table::ScheduledIds   id len u8 · id · at_ms u64 · sequence u64   size of the event u32 · sender
 //! ```
+//!
+//! The sender is `p` and the name of the publisher, or `g` and the name of the group that has emitted the event, or
+//! empty. With it, a credential finds its own events without reading any event.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::byte_reader::Malformed;
+use super::headers;
 use super::records::{Event, Records, single_event};
+use crate::credential::Permissions;
 use crate::id::TopicId;
+use crate::name::{CredentialName, GroupName};
 use crate::store::{KeyRange, StoreWrite, Table};
 
 const KEY_BYTES: usize = 16;
+const SIZE_BYTES: usize = size_of::<u32>();
+const PUBLISHER_TAG: u8 = b'p';
+const GROUP_TAG: u8 = b'g';
 /// The bytes of both rows besides the event and its id, rounded up.
 const OVERHEAD_BYTES: u64 = 96;
 
@@ -94,8 +103,25 @@ impl ScheduledRef {
         let parts = key.get(1..).and_then(<[u8]>::split_last_chunk::<KEY_BYTES>);
         let (id, key) = parts.ok_or(malformed("invalid key"))?;
         let id = str::from_utf8(id).map_err(|_| malformed("id is not UTF-8"))?.to_owned();
-        let size = value.as_ref().try_into().map_err(|_| malformed("invalid size"))?;
+        let size = *value.first_chunk::<SIZE_BYTES>().ok_or(malformed("invalid size"))?;
         Ok(Self { topic, key: ScheduleKey::parse(key)?, id, event_bytes: u32::from_le_bytes(size) })
+    }
+
+    /// Whether the value of a row of [`Table::ScheduledIds`] says that this credential has scheduled the event, or that
+    /// one of its groups has emitted it.
+    pub fn is_sent_by(
+        value: &[u8],
+        credential: &CredentialName,
+        permissions: &Permissions,
+    ) -> bool {
+        match value.get(SIZE_BYTES..).and_then(<[u8]>::split_first) {
+            Some((&PUBLISHER_TAG, name)) => name == credential.as_str().as_bytes(),
+            Some((&GROUP_TAG, name)) => {
+                let group = str::from_utf8(name).ok().and_then(|name| GroupName::new(name).ok());
+                group.is_some_and(|group| permissions.may_join(&group))
+            }
+            _ => false,
+        }
     }
 
     /// The bytes that the event takes of its topic's quota.
@@ -105,8 +131,9 @@ impl ScheduledRef {
 
     /// The writes that store the event.
     pub fn puts(&self, event: &Event) -> impl Iterator<Item = StoreWrite> {
-        let size = Bytes::copy_from_slice(&self.event_bytes.to_le_bytes());
-        let rows = self.keys().zip([single_event(self.topic, &event.as_new()), size]);
+        let mut by_id = self.event_bytes.to_le_bytes().to_vec();
+        put_sender(&mut by_id, event);
+        let rows = self.keys().zip([single_event(self.topic, &event.as_new()), by_id.into()]);
         rows.map(|((table, key), value)| StoreWrite::Put { table, key, value })
     }
 
@@ -118,6 +145,17 @@ impl ScheduledRef {
     fn keys(&self) -> impl Iterator<Item = (Table, Bytes)> {
         let by_id = id_key(&self.id, self.key).map(|key| (Table::ScheduledIds(self.topic), key));
         [(Table::Scheduled(self.topic), self.key.encode())].into_iter().chain(by_id)
+    }
+}
+
+fn put_sender(target: &mut Vec<u8>, event: &Event) {
+    let emitter = || headers::emitter(&headers::parse(event.headers()).ok()?);
+    if let Some(publisher) = event.publisher() {
+        target.push(PUBLISHER_TAG);
+        target.extend(publisher.as_bytes());
+    } else if let Some(group) = emitter() {
+        target.push(GROUP_TAG);
+        target.extend(group.as_str().as_bytes());
     }
 }
 
@@ -163,6 +201,25 @@ mod tests {
             |id: &str| ScheduledRef::keys_of_id(id, None).is_some_and(|it| it.contains(&id_key));
         assert!(finds("ab"));
         assert!(!["", "a", "ab\0", "abc", &"a".repeat(258)].into_iter().any(finds));
+    }
+
+    #[test]
+    fn an_event_belongs_to_its_publisher_or_else_to_its_emitter() {
+        let shop = CredentialName::new("shop").unwrap();
+        let consume = [(GroupName::new("carts").unwrap(), Default::default())].into();
+        let permissions = Permissions { consume, ..Permissions::default() };
+        let is_own = |headers: &[u8]| {
+            let new = NewEvent { id: "a", kind: "t", key: b"", time_ms: 0, headers, payload: b"" };
+            let mut value = vec![0; SIZE_BYTES];
+            put_sender(&mut value, &only_event(single_event(TOPIC, &new)).unwrap());
+            ScheduledRef::is_sent_by(&value, &shop, &permissions)
+        };
+        let emitted_by = |group| {
+            headers::encode([(headers::CAUSE, "1"), (headers::SOURCE, group)].into_iter()).unwrap()
+        };
+        assert!(is_own(&headers::with_publisher(&[], "shop")) && is_own(&emitted_by("carts")));
+        assert!(!is_own(&[]) && !is_own(&emitted_by("shop")));
+        assert!(!is_own(&headers::with_publisher(&emitted_by("carts"), "other")));
     }
 
     proptest! {

@@ -225,7 +225,6 @@ fn an_instance_runs_only_its_own_commands() {
         Command::RemoveGroup { group: OWN },
         Command::ReportCrash { events: Vec::new() },
         Command::RetractCrash { events: Vec::new() },
-        Command::CancelScheduled { topic: PRIVATE, id: String::new(), key: None },
         Command::AppendFromSource {
             source: "shop".to_owned(),
             after: 0,
@@ -306,7 +305,24 @@ fn an_instance_cannot_publish_in_the_name_of_another_group() {
 }
 
 #[test]
-fn an_instance_cannot_name_the_publisher_of_an_event() {
+fn an_instance_cancels_only_in_its_own_name_and_its_own_topics() {
+    let cancel = |topic, credential| Command::CancelScheduled {
+        topic,
+        id: "e".to_owned(),
+        key: None,
+        credential,
+    };
+    let cluster = Cluster::new();
+    assert!(matches!(cluster.run(cancel(PRIVATE, None)), Some(Refused::Forbidden(_))));
+    for claimed in [None, CredentialName::new("other").ok()] {
+        let message = |command| Message::Command { id: Token::new(1), command };
+        let allowed = Verdict::Allow(message(cancel(ALLOWED, Some(credential()))));
+        assert_eq!(cluster.send(message(cancel(ALLOWED, claimed))).unwrap(), allowed);
+    }
+}
+
+#[test]
+fn an_instance_cannot_name_another_publisher_of_an_event() {
     let headers = &headers::with_publisher(&[], "shop");
     let mut builder = RecordsBuilder::with_capacity(0);
     builder.push(&NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers, payload: b"" });

@@ -76,8 +76,9 @@ impl<R> Process<R> {
                     out,
                 );
             }
-            Command::CancelScheduled { topic, id, key } => {
-                self.cancel_scheduled(now, (token, ScheduledId { topic, id, key }), out)
+            Command::CancelScheduled { topic, id, key, credential } => {
+                let id = ScheduledId { topic, id, key, owner: None };
+                self.cancel_scheduled(now, (token, id), credential, out)
             }
             Command::RequestCron(request) => self.request_cron(now, (token, *request), out),
             Command::CountPublished { credential, n_events } => {

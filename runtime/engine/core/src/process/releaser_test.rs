@@ -133,7 +133,7 @@ impl Leader {
 }
 
 fn of_a(id: &str) -> ScheduledId {
-    ScheduledId { topic: A, id: id.to_owned(), key: None }
+    ScheduledId { topic: A, id: id.to_owned(), key: None, owner: None }
 }
 
 fn cancelled(token: u64, n_events: usize) -> (Token, CommandResult) {

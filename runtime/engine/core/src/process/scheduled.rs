@@ -5,10 +5,11 @@ use std::time::Duration;
 use tidings_log::DiskSpace;
 use tidings_replica::StepTime;
 use tidings_types::cron::ScheduleRequest;
-use tidings_types::effect::CommandReply;
+use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::id::Token;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::{SCHEDULED_STEP_BYTES, TICK};
+use tidings_types::name::CredentialName;
 
 use crate::message::{CommandFailure, CommandResult};
 use crate::output::Output;
@@ -16,7 +17,7 @@ use crate::process::leader::Leader;
 use crate::process::requests::Requester;
 use crate::process::{Process, ticker};
 use crate::task::Task;
-use crate::task::scheduled::{Found, ScheduledId};
+use crate::task::scheduled::{EventOwner, Found, ScheduledId};
 
 impl<R> Process<R> {
     /// Starts to read the events that are due or cancelled, or notes when the next event is due.
@@ -38,13 +39,22 @@ impl<R> Process<R> {
         }
     }
 
-    /// Takes a request to cancel scheduled events. Its reply follows when they are removed.
+    /// Takes a request to cancel scheduled events. Its reply follows when they are removed. With a `credential`,
+    /// only the events of that credential are cancelled.
     pub(super) fn cancel_scheduled(
         &mut self,
         now: StepTime,
-        (token, id): (Token, ScheduledId),
+        (token, mut id): (Token, ScheduledId),
+        credential: Option<CredentialName>,
         out: &mut Vec<Output<R>>,
     ) {
+        if let Some(name) = credential {
+            id.owner = self.replica().and_then(|replica| EventOwner::find(replica.state(), &name));
+            if id.owner.is_none() {
+                let refused = CommandFailure::Refused(Refused::NoSuchCredential { name });
+                return self.reply(now, token, Err(refused), out);
+            }
+        }
         let commit = self.replica().map(|replica| replica.status().commit).unwrap_or_default();
         if let Some(result) = self.releaser.cancel((token, id), commit) {
             self.reply(now, token, result, out);

@@ -1,14 +1,18 @@
 //! Reads scheduled events from the store: the due events of each topic in turn, the earliest events, and events by their id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use thiserror::Error;
+use tidings_state_machine::StateMachine;
 use tidings_store::{Store, StoreError};
+use tidings_types::credential::Credential;
 use tidings_types::id::TopicId;
 use tidings_types::layout::Malformed;
 use tidings_types::layout::records::Event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::limits::{CANCELLED_STEP_EVENTS, SCHEDULED_STEP_EVENTS};
+use tidings_types::name::CredentialName;
 use tidings_types::store::{KeyRange, Table};
 
 /// For each topic, a key that is at most the key of its earliest scheduled event. A topic that is missing
@@ -31,10 +35,31 @@ pub struct ScheduledId {
     pub id: String,
     /// Selects one of these events.
     pub key: Option<ScheduleKey>,
+    /// Selects the events of a credential.
+    pub owner: Option<EventOwner>,
+}
+
+/// A credential, to which the events belong that it has scheduled or that its groups have emitted.
+#[derive(Clone, Debug)]
+pub struct EventOwner {
+    name: CredentialName,
+    credential: Arc<Credential>,
+}
+
+impl EventOwner {
+    /// `None` if the credential does not exist.
+    pub fn find(state: &StateMachine, name: &CredentialName) -> Option<Self> {
+        let credential = Arc::clone(state.shared_credentials().get(name)?);
+        Some(Self { name: name.clone(), credential })
+    }
+
+    fn owns(&self, id_row: &[u8]) -> bool {
+        ScheduledRef::is_sent_by(id_row, &self.name, &self.credential.permissions)
+    }
 }
 
 impl ScheduledId {
-    /// Reads the first `n_max` of these events. It can wait for the disk.
+    /// Reads the first `n_max` events with the id, and returns the selected events among them. It can wait for the disk.
     ///
     /// # Errors
     /// If the store cannot be read, or has an invalid row.
@@ -48,7 +73,9 @@ impl ScheduledId {
         };
         let rows =
             store.scan(Table::ScheduledIds(self.topic), &keys, n_max, usize::MAX)?.value.rows;
-        rows.into_iter().map(|row| Ok(ScheduledRef::parse_id_row(self.topic, row)?)).collect()
+        let is_selected = |value: &[u8]| self.owner.as_ref().is_none_or(|it| it.owns(value));
+        let selected = rows.into_iter().filter(|(_, value)| is_selected(value));
+        selected.map(|row| Ok(ScheduledRef::parse_id_row(self.topic, row)?)).collect()
     }
 }
 

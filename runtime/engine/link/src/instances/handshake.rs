@@ -52,8 +52,8 @@ pub struct Admission {
 pub enum Refusal {
     /// A stranger is not told whether the name exists.
     #[error(
-        "the cluster does not accept the credential {name}: it is revoked, its secret was rotated, or it \
-         belongs to another cluster; `tidings credential ls` shows the credentials"
+        "the cluster does not accept the credential {name}: it is revoked or expired, its secret was rotated, \
+         or it belongs to another cluster; `tidings credential ls` shows the credentials"
     )]
     Credential { name: CredentialName },
     #[error(

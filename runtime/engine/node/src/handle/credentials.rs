@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tidings_link::instances::Secret;
-use tidings_types::credential::Credential;
+use tidings_types::credential::{Credential, Expiry};
 use tidings_types::layout::command::Command;
 use tidings_types::name::CredentialName;
 
@@ -28,7 +28,13 @@ impl NodeHandle {
         self.shared.credentials.authenticate(secret, self.wall_ms())
     }
 
-    /// Resolves once this node knows that a secret is revoked, or has expired after a rotation.
+    /// The expiry of the credential whose newest secret this is, also if it has passed. Does not wait.
+    pub fn expiry_of(&self, secret: &Secret) -> Option<Expiry> {
+        let credential = self.shared.credentials.get(secret.name())?;
+        credential.expiry.filter(|_| secret.matches(&credential.verifier))
+    }
+
+    /// Resolves once this node knows that a secret is revoked or has expired.
     pub async fn revoked(&self, secret: &Secret) {
         self.shared.credentials.revoked(secret, &*self.shared.clock).await;
     }

@@ -20,6 +20,7 @@ use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
+use tidings_types::layout::headers::with_publisher;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::{
     NODE_ADMITTED_BYTES_MAX, PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT, SECTION_BYTES_MAX,
@@ -249,6 +250,11 @@ impl RawPublisher {
         checks: &[DuplicateCheck],
     ) -> Result<Vec<Duplicate>, PublishError> {
         assert!(!events.is_empty(), "there is an event to schedule");
+        let named_headers = self.headers_with_credential(events);
+        let named = named_headers.iter().zip(events);
+        let named: Vec<_> = named.map(|(headers, event)| NewEvent { headers, ..*event }).collect();
+        // An event at a limit has no room for the name.
+        let events = if !named.is_empty() && check_all(&named).is_ok() { &named } else { events };
         let n_bytes = check_all(events)?;
         // Held until the events are stored.
         let _permit = self.admit(n_bytes).await;
@@ -256,7 +262,8 @@ impl RawPublisher {
         records.push_all(events, checks);
         records.mark_scheduled();
         let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
-        match self.run_schedule(topic, Command::Schedule { records }).await {
+        let check_room = || self.check_room(topic, true);
+        match self.run_patiently(Command::Schedule { records }, check_room).await {
             Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
             Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
@@ -266,12 +273,43 @@ impl RawPublisher {
         }
     }
 
+    /// The headers of each event with the name of this instance's credential, by which it can cancel the event. A node
+    /// has no credential, and gets no headers.
+    fn headers_with_credential(&self, events: &[NewEvent<'_>]) -> Vec<Vec<u8>> {
+        let Some(uplink) = &self.inner.shared.uplink else { return Vec::new() };
+        events.iter().map(|it| with_publisher(it.headers, uplink.credential.as_str())).collect()
+    }
+
+    /// Deletes the scheduled events of a topic that have this id, and returns their number. An instance finds only the
+    /// events of its credential.
+    ///
+    /// # Errors
+    /// The events may still be cancelled if [`PublishError::retry`] is
+    /// [`RetryClass::Unknown`](tidings_types::retry::RetryClass::Unknown).
+    pub async fn cancel_scheduled(&self, topic: TopicId, id: &str) -> Result<u32, PublishError> {
+        let id = id.to_owned();
+        let cancel = Command::CancelScheduled { topic, id, key: None, credential: None };
+        match self.run_patiently(cancel, || Ok(())).await {
+            Ok(CommandReply::Discarded(n_events)) => Ok(n_events),
+            Err(CommandError::Refused(refused)) => Err(refused.into()),
+            Err(CommandError::NotProposed) => Err(PublishError::Unavailable),
+            Ok(_) | Err(CommandError::Call(_) | CommandError::Unknown) => {
+                Err(PublishError::Unknown)
+            }
+        }
+    }
+
     /// Repeats the command while the leader is busy, as the producer repeats a batch.
-    async fn run_schedule(&self, topic: TopicId, command: Command) -> CommandResult {
+    /// `check` runs before each attempt.
+    async fn run_patiently(
+        &self,
+        command: Command,
+        check: impl Fn() -> Result<(), Refused>,
+    ) -> CommandResult {
         let deadline = self.inner.shared.clock.now() + PUBLISH_TIMEOUT;
         let mut pauses = Backoff::new(PUBLISH_REFUSED_PAUSE, 16 * PUBLISH_REFUSED_PAUSE);
         loop {
-            self.check_room(topic, true)?;
+            check()?;
             match self.inner.commands.run(command.clone()).await {
                 Err(CommandError::NotProposed) if self.inner.shared.clock.now() < deadline => {
                     tokio::time::sleep(pauses.next_delay()).await;

@@ -74,9 +74,13 @@ impl InstanceLink {
         let Some(name) = &instance.ok_or("the instance is closed")?.credential else {
             return Ok(());
         };
-        let mut verifiers =
-            state.credential(name).ok_or("the credential is revoked")?.verifiers(wall_ms);
-        let is_valid = self.verifier.is_none_or(|proved| verifiers.any(|it| it == proved));
+        let credential = state.credential(name).ok_or("the credential is revoked")?;
+        // The node that hosts an instance checks the secret of each request and lease.
+        let Some(proved) = self.verifier else { return Ok(()) };
+        if credential.is_expired(wall_ms) {
+            return Err("the credential has expired");
+        }
+        let is_valid = credential.verifiers(wall_ms).any(|it| it == proved);
         if is_valid { Ok(()) } else { Err("the secret of the credential was rotated") }
     }
 }

@@ -11,7 +11,7 @@ use tidings_types::seam::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// How often a secret is checked while it may expire after a rotation.
+/// How often a secret is checked if it can expire. A single long sleep would miss a change of the clock.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// It can be read without asking the PubSub actor.
@@ -40,7 +40,8 @@ impl CredentialTable {
     pub(crate) async fn revoked(&self, secret: &Secret, clock: &dyn Clock) {
         let mut changes = self.0.subscribe();
         while let Some(credential) = self.authenticate(secret, clock.wall_ms()) {
-            let expires = credential.previous.is_some_and(|it| secret.matches(&it.verifier));
+            let is_old = credential.previous.is_some_and(|it| secret.matches(&it.verifier));
+            let expires = is_old || credential.expiry.is_some();
             tokio::select! {
                 _ = changes.changed() => {}
                 () = sleep(EXPIRY_CHECK_INTERVAL), if expires => {}

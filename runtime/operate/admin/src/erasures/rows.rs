@@ -109,8 +109,9 @@ impl Eraser {
                     && self.scope.contains(topic, &event)
                 {
                     self.count(Found::in_topic(DataKind::ScheduledEvents, topic), 1);
-                    let (this, cancel) =
-                        (Arc::clone(self), Command::CancelScheduled { topic, id, key: Some(key) });
+                    let this = Arc::clone(self);
+                    let cancel =
+                        Command::CancelScheduled { topic, id, key: Some(key), credential: None };
                     self.start(&mut removals, async move { this.run(cancel).await.map(drop) });
                 }
             }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use tidings_core::task::scheduled::ScheduledId;
+use tidings_core::task::scheduled::{EventOwner, ScheduledId};
 use tidings_node::error::{CommandError, ReadError};
+use tidings_state_machine::StateMachine;
 use tidings_store::Store;
 use tidings_types::effect::CommandReply;
 use tidings_types::id::TopicId;
@@ -11,7 +12,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::headers::SOURCE;
 use tidings_types::layout::records::only_event;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
-use tidings_types::name::TopicName;
+use tidings_types::name::{CredentialName, TopicName};
 use tidings_types::store::Table;
 
 use crate::admin::{Admin, unreadable};
@@ -35,15 +36,30 @@ impl Admin {
         topic: Option<&TopicName>,
         source: Option<&str>,
     ) -> Result<u32, FindError> {
+        self.cancel_scheduled_of(None, id, topic, source).await
+    }
+
+    /// As [`Self::cancel_scheduled`]. With a `credential`, it finds only the events that this credential has scheduled
+    /// or its groups have emitted, in the topics to which it may publish.
+    ///
+    /// # Errors
+    /// As [`Self::cancel_scheduled`].
+    pub async fn cancel_scheduled_of(
+        &self,
+        credential: Option<&CredentialName>,
+        id: &str,
+        topic: Option<&TopicName>,
+        source: Option<&str>,
+    ) -> Result<u32, FindError> {
         self.node.catch_up().await?;
-        let topics = match topic {
-            Some(name) => vec![self.find_topic(name).await?.id],
-            None => {
-                self.node.read_state(|state| state.scheduled().keys().copied().collect()).await?
-            }
+        let only = match topic {
+            Some(name) => Some(self.find_topic(name).await?.id),
+            None => None,
         };
-        let wanted = id.to_owned();
-        let mut found = self.reader.read_store(move |store| find(store, &topics, &wanted)).await?;
+        let (name, wanted) = (credential.cloned(), id.to_owned());
+        let searches =
+            self.node.read_state(move |state| plan(state, name.as_ref(), only, &wanted)).await?;
+        let mut found = self.reader.read_store(move |store| find(store, &searches)).await?;
         found.retain(|(_, of), _| source.is_none_or(|source| source == of));
         if 1 < found.len() {
             let text = |(topic, source): &(TopicId, String)| {
@@ -57,7 +73,8 @@ impl Admin {
         let keys = if source.is_some() { keys.into_iter().map(Some).collect() } else { vec![None] };
         let mut n_cancelled = 0;
         for key in keys {
-            let cancel = Command::CancelScheduled { topic, id: id.to_owned(), key };
+            let credential = credential.cloned();
+            let cancel = Command::CancelScheduled { topic, id: id.to_owned(), key, credential };
             match self.node.run(cancel).await {
                 Ok(CommandReply::Discarded(n_events)) => n_cancelled += n_events,
                 Err(error) if n_cancelled == 0 => return Err(error.into()),
@@ -68,17 +85,37 @@ impl Admin {
     }
 }
 
-/// The keys of the events with this id, by topic and source.
+/// One search for each topic that can have the event. A credential that has just been revoked finds nothing.
+fn plan(
+    state: &StateMachine,
+    credential: Option<&CredentialName>,
+    only: Option<TopicId>,
+    id: &str,
+) -> Vec<ScheduledId> {
+    let may_cancel = |topic: TopicId| {
+        let Some(name) = credential else { return true };
+        let found = state.credential(name).zip(state.topic_name(topic));
+        found.is_some_and(|(credential, topic)| credential.permissions.may_publish(topic))
+    };
+    let owner = credential.and_then(|name| EventOwner::find(state, name));
+    let topics = state.scheduled().keys().copied();
+    topics
+        .filter(|&topic| only.is_none_or(|only| only == topic) && may_cancel(topic))
+        .map(|topic| ScheduledId { topic, id: id.to_owned(), key: None, owner: owner.clone() })
+        .collect()
+}
+
+/// The keys of the events that the searches find, by topic and source.
 fn find(
     store: &Store,
-    topics: &[TopicId],
-    id: &str,
+    searches: &[ScheduledId],
 ) -> Result<BTreeMap<(TopicId, String), Vec<ScheduleKey>>, ReadError> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     let mut n_left = READ_EVENTS_MAX;
-    for &topic in topics {
+    for search in searches {
+        let topic = search.topic;
         // Each topic gives at least one event, so that no ambiguity between topics is overlooked.
-        let events = ScheduledId { topic, id: id.to_owned(), key: None }.find(store, n_left.max(1));
+        let events = search.find(store, n_left.max(1));
         for ScheduledRef { key, .. } in events.map_err(unreadable)? {
             n_left = n_left.saturating_sub(1);
             let rows =

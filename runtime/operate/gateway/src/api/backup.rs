@@ -16,39 +16,45 @@ use tidings_types::id::TopicId;
 use tidings_types::layout::entry::Checksum;
 use tidings_types::offset::{LogIndex, Offset};
 
-use crate::api::{Api, ApiResult, Call, untyped};
+use crate::api::{Api, ApiResult, Call, cleared};
 use crate::error_codes;
+use crate::identity::Clearance;
 use crate::problem::Problem;
 
 pub(crate) async fn state(api: Api, call: Call<ExportState>) -> ApiResult {
+    let clearance = call.request.identity().clear_all()?;
     let ExportStateQuery { index, timeline } = call.query;
     let timeline = timeline.map(Checksum::new);
     let since = index.map(|index| CommitMark { index: LogIndex::new(index), timeline });
-    binary(api.handle().export_state(since).await?.into())
+    binary(clearance, api.handle().export_state(since).await?.into())
 }
 
 pub(crate) async fn events(api: Api, call: Call<ExportEvents>) -> ApiResult {
+    let clearance = call.request.identity().clear_all()?;
     demand_cluster(&api, &call.query.cluster)?;
     let events = Offset::new(call.query.from)..Offset::new(call.query.end);
-    binary(api.handle().reader().export(TopicId::new(call.query.topic), events).await?)
+    binary(clearance, api.handle().reader().export(TopicId::new(call.query.topic), events).await?)
 }
 
 pub(crate) async fn rows(api: Api, call: Call<ExportRows>) -> ApiResult {
+    let clearance = call.request.identity().clear_all()?;
     demand_cluster(&api, &call.query.cluster)?;
     let start = URL_SAFE_NO_PAD.decode(call.query.start).map_err(|error| {
         Problem::new(error_codes::BAD_QUERY, format!("start is not base64url: {error}"))
     })?;
-    binary(api.handle().reader().export_rows(start.into()).await?.into())
+    binary(clearance, api.handle().reader().export_rows(start.into()).await?.into())
 }
 
 pub(crate) async fn entries(api: Api, call: Call<ExportEntries>) -> ApiResult {
+    let clearance = call.request.identity().clear_all()?;
     demand_cluster(&api, &call.query.cluster)?;
     let indexes = LogIndex::new(call.query.first)..=LogIndex::new(call.query.last);
-    binary(api.handle().reader().export_entries(indexes).await?.into())
+    binary(clearance, api.handle().reader().export_entries(indexes).await?.into())
 }
 
-pub(crate) async fn retractions(api: Api, _: Call<ExportRetractions>) -> ApiResult {
-    binary(api.handle().export_retractions().await?.into())
+pub(crate) async fn retractions(api: Api, call: Call<ExportRetractions>) -> ApiResult {
+    let clearance = call.request.identity().clear_all()?;
+    binary(clearance, api.handle().export_retractions().await?.into())
 }
 
 fn demand_cluster(api: &Api, cluster: &str) -> Result<(), Problem> {
@@ -60,6 +66,6 @@ fn demand_cluster(api: &Api, cluster: &str) -> Result<(), Problem> {
     Ok(())
 }
 
-fn binary(bytes: Bytes) -> ApiResult {
-    untyped(([(CONTENT_TYPE, BINARY)], bytes))
+fn binary(clearance: Clearance, bytes: Bytes) -> ApiResult {
+    cleared(clearance, ([(CONTENT_TYPE, BINARY)], bytes))
 }

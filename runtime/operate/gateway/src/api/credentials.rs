@@ -1,24 +1,34 @@
 //! `/v1/credentials`: list, show, create, change, rotate, revoke.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use tidings_api::routes::{
-    CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
-    ShowCaller, ShowCredential,
+    CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetExpiry,
+    SetPermissions, ShowCaller, ShowCredential,
 };
 use tidings_api::{
-    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, NewPermissions, RotateRequest,
+    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, NewExpiry, NewPermissions,
+    RotateRequest, time_text,
 };
 use tidings_types::credential::Permissions;
 
-use crate::api::{Api, ApiResult, Call, json, ok, untyped};
+use crate::api::{Api, ApiResult, Call, Reply, json, ok};
+use crate::error_codes;
 use crate::identity::Identity;
 use crate::params::credential;
+use crate::problem::Problem;
 
-pub(crate) async fn caller(_: Api, call: Call<ShowCaller>) -> ApiResult<CallerInfo> {
+/// A hundred years. A larger number is rather a mistake of the unit.
+const LIFETIME_MS_MAX: u64 = 100 * 365 * 24 * 3_600 * 1_000;
+
+pub(crate) async fn caller(api: Api, call: Call<ShowCaller>) -> ApiResult<CallerInfo> {
+    let caller = call.request.caller();
+    let credential = caller.sent_secret().and_then(|secret| api.handle().authenticate(secret));
+    let expires_at = credential.and_then(|it| it.expiry).map(|expiry| time_text(expiry.at_ms));
     let Identity { name, permissions } = call.request.identity();
-    ok(&CallerInfo { name: name.map(String::from), permissions: permissions.into() })
+    ok(&CallerInfo { name: name.map(String::from), expires_at, permissions: permissions.into() })
 }
 
 pub(crate) async fn list(api: Api, _: Call<ListCredentials>) -> ApiResult<Vec<CredentialInfo>> {
@@ -30,39 +40,49 @@ pub(crate) async fn show(api: Api, call: Call<ShowCredential>) -> ApiResult<Cred
 }
 
 pub(crate) async fn create(api: Api, call: Call<CreateCredential>) -> ApiResult<IssuedCredential> {
-    let NewCredential { name, consume, publish, publish_rate, role } =
+    let NewCredential { name, consume, publish, own, publish_rate, role, expires_in_ms } =
         api.read_json(call.request).await?;
-    let created = api
-        .admin()
-        .create_credential(&name, Permissions { consume, publish, publish_rate, role })
-        .await?;
-    with_secret(StatusCode::CREATED, &created)
+    let permissions = Permissions { consume, publish, own, publish_rate, role };
+    let created =
+        api.admin().create_credential(&name, permissions, lifetime(expires_in_ms)?).await?;
+    json(StatusCode::CREATED, &created).map(Reply::uncached)
 }
 
 pub(crate) async fn set_permissions(
     api: Api,
     call: Call<SetPermissions>,
 ) -> ApiResult<CredentialInfo> {
-    let (name, NewPermissions { consume, publish, publish_rate, role }) =
+    let (name, NewPermissions { consume, publish, own, publish_rate, role }) =
         (credential(call.path.name)?, api.read_json(call.request).await?);
     ok(&api
         .admin()
-        .set_permissions(&name, Permissions { consume, publish, publish_rate, role })
+        .set_permissions(&name, Permissions { consume, publish, own, publish_rate, role })
         .await?)
+}
+
+pub(crate) async fn set_expiry(api: Api, call: Call<SetExpiry>) -> ApiResult<CredentialInfo> {
+    let name = credential(call.path.name)?;
+    let NewExpiry { expires_in_ms } = api.read_json(call.request).await?;
+    ok(&api.admin().set_expiry(&name, lifetime(expires_in_ms)?).await?)
 }
 
 pub(crate) async fn rotate(api: Api, call: Call<RotateCredential>) -> ApiResult<IssuedCredential> {
     let (name, RotateRequest { keep_old_ms }) =
         (credential(call.path.name)?, api.read_json(call.request).await?);
     let rotated = api.admin().rotate_credential(&name, Duration::from_millis(keep_old_ms)).await?;
-    with_secret(StatusCode::OK, &rotated)
+    ok(&rotated).map(Reply::uncached)
 }
 
 pub(crate) async fn revoke(api: Api, call: Call<RevokeCredential>) -> ApiResult<CredentialInfo> {
     ok(&api.admin().revoke_credential(&credential(call.path.name)?).await?)
 }
 
-/// A response that no cache may keep.
-fn with_secret(status: StatusCode, issued: &IssuedCredential) -> ApiResult<IssuedCredential> {
-    untyped(([(header::CACHE_CONTROL, "no-store")], json(status, issued)?))
+fn lifetime(expires_in_ms: Option<NonZeroU64>) -> Result<Option<Duration>, Problem> {
+    let Some(lifetime_ms) = expires_in_ms.map(NonZeroU64::get) else { return Ok(None) };
+    if lifetime_ms > LIFETIME_MS_MAX {
+        let detail =
+            format!("expires_in_ms is {lifetime_ms}; choose 1 to {LIFETIME_MS_MAX}, or null");
+        return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
+    }
+    Ok(Some(Duration::from_millis(lifetime_ms)))
 }

@@ -15,7 +15,7 @@ use tidings_api::{
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::EventPosition;
 
-use crate::api::{Api, ApiResult, Call, Incoming, ok, ok_for};
+use crate::api::{Api, ApiResult, Call, Incoming, ok, ok_cleared, ok_for};
 use crate::error_codes::{self, ErrorCode};
 use crate::identity::Identity;
 use crate::limits::BODY_BYTES_MAX;
@@ -116,9 +116,11 @@ pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<Dead
 pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {
     let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
     let at = position(&call.path.offset)?;
+    // A group keeps its dead letters when its credential loses their topic.
+    let clearance = call.request.identity().clear_topic(&of)?;
     let new = api.read_json_up_to(call.request, BODY_BYTES_MAX).await?;
     let payload = payload(new.data.as_deref(), new.data_base64.as_deref())?;
-    ok(&api.admin().edit_dead_letter(&name, &of, at, &payload).await?)
+    ok_cleared(clearance, &api.admin().edit_dead_letter(&name, &of, at, &payload).await?)
 }
 
 pub(crate) fn event_positions(

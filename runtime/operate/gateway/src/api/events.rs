@@ -11,7 +11,7 @@ use tidings_api::{DeliveryHistoryInfo, EventInfo, EventPage, PageQuery};
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, Call, ok, ok_for, untyped};
+use crate::api::{Api, ApiResult, Call, cleared, ok_cleared, ok_for};
 use crate::error_codes;
 use crate::limits::{PAGE_EVENTS_DEFAULT, PAGE_EVENTS_MAX, READ_BYTES_AIM, READ_EVENTS_FIRST};
 use crate::page::Page;
@@ -23,6 +23,7 @@ const NEXT: HeaderName = HeaderName::from_static("tidings-next");
 
 pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPage> {
     let (name, query) = (topic(call.path.topic)?, call.query);
+    let clearance = call.request.identity().clear_topic(&name)?;
     let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
     // A search may begin beyond the end.
     if let Some(seen) = query.from.or_else(|| query.cluster.as_ref().and(query.before)) {
@@ -31,7 +32,7 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
     let PageQuery { key, kind, text, .. } = query.clone();
     let filter = EventFilter { key, kind, text };
     if query.before.is_some() || filter != EventFilter::default() {
-        return search(&api, &name, &query, filter, events_max).await;
+        return ok_cleared(clearance, &search(&api, &name, &query, filter, events_max).await?);
     }
     let from = match query.from {
         Some(from) => Offset::new(from),
@@ -42,7 +43,7 @@ pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPag
     let next = HeaderValue::from(page.next().get());
     let content_type = HeaderValue::from_static(format.media_type());
     let headers = [(header::CONTENT_TYPE, content_type), (NEXT, next)];
-    untyped((headers, page.finish(&api.handle().cluster_id())))
+    cleared(clearance, (headers, page.finish(&api.handle().cluster_id())))
 }
 
 async fn search(
@@ -51,7 +52,7 @@ async fn search(
     query: &PageQuery,
     filter: EventFilter,
     events_max: usize,
-) -> ApiResult<EventPage> {
+) -> Result<EventPage, Problem> {
     if query.from.is_some() {
         let detail = "`from` reads forwards and cannot be combined with a search; use `before`";
         return Err(Problem::new(error_codes::BAD_QUERY, detail));
@@ -60,7 +61,7 @@ async fn search(
     let page = api.admin().search(name, before, &filter, events_max).await?;
     let events = page.events.iter().map(|(offset, event)| EventInfo::new(*offset, event));
     let (topic, searched_to) = (name.to_string(), Some(page.searched_to.get()));
-    ok(&EventPage { topic, events: events.collect(), searched_to, ..EventPage::default() })
+    Ok(EventPage { topic, events: events.collect(), searched_to, ..EventPage::default() })
 }
 
 /// Reads until the page is full or the topic ends. The number of events per read adapts to their

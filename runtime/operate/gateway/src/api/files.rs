@@ -1,18 +1,16 @@
 //! The files in the binary: the OpenAPI document and the dashboard.
 
-use axum::http::header::CONTENT_TYPE;
 use serde_json::Value;
-use tidings_api::JSON;
 use tidings_api::routes::{Dashboard, DashboardFile, DescribeApi, ToDashboard};
 
-use crate::api::{Api, ApiResult, Call, untyped};
+use crate::api::{Api, ApiResult, Call, description, untyped};
 use crate::ui;
 
 /// `cargo openapi` generates it from `tidings-api`.
 pub(crate) const OPENAPI: &str = include_str!("../../openapi.json");
 
 pub(crate) async fn openapi(_: Api, _: Call<DescribeApi>) -> ApiResult<Value> {
-    untyped(([(CONTENT_TYPE, JSON)], OPENAPI))
+    description(OPENAPI)
 }
 
 pub(crate) async fn to_dashboard(_: Api, _: Call<ToDashboard>) -> ApiResult {

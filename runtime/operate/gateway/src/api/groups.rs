@@ -15,8 +15,7 @@ use tidings_types::offset::{EventPosition, Offset};
 
 use crate::api::dead_letters::{event_positions, wrong_shape};
 use crate::api::topics::parse_bytes;
-use crate::api::{Api, ApiResult, Call, ok, ok_for};
-use crate::conceal::hide;
+use crate::api::{Api, ApiResult, Call, ok, ok_cleared, ok_for};
 use crate::error_codes;
 use crate::limits::DEAD_LETTERS_MAX;
 use crate::params::{field, group, topic};
@@ -32,6 +31,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowGroup>) -> ApiResult<GroupInfo
 }
 
 pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<GroupInfo> {
+    let identity = call.request.identity();
     let (name, limits) = (group(call.path.group)?, api.read_json(call.request).await?);
     let parse = |field, text: Option<String>| text.map(|it| parse_bytes(field, &it)).transpose();
     let dead_letter_bytes = parse("dead_letter_bytes", limits.dead_letter_bytes)?;
@@ -41,13 +41,14 @@ pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<Group
     if let Some(n_bytes) = dead_letter_bytes {
         api.admin().limit_dead_letters(&name, n_bytes).await?;
     }
-    ok(&api.admin().group(&name).await?)
+    ok_for(&identity, api.admin().group(&name).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveGroup>) -> ApiResult<GroupInfo> {
     let RemoveGroupQuery { delete_state, dry_run } = call.query;
     let name = group(call.path.group)?;
-    ok(&api.admin().remove_group(&name, GroupRemoval { delete_state, dry_run }).await?)
+    let removal = GroupRemoval { delete_state, dry_run };
+    ok_for(&call.request.identity(), api.admin().remove_group(&name, removal).await?)
 }
 
 pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
@@ -60,15 +61,15 @@ pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<
 }
 
 pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
-    let name = group(call.path.group)?;
+    let (name, identity) = (group(call.path.group)?, call.request.identity());
     let Empty {} = api.read_json(call.request).await?;
-    ok(&api.admin().pause(&name).await?)
+    ok_for(&identity, api.admin().pause(&name).await?)
 }
 
 pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
-    let name = group(call.path.group)?;
+    let (name, identity) = (group(call.path.group)?, call.request.identity());
     let Empty {} = api.read_json(call.request).await?;
-    ok(&api.admin().resume(&name).await?)
+    ok_for(&identity, api.admin().resume(&name).await?)
 }
 
 pub(crate) async fn forget(api: Api, call: Call<ForgetType>) -> ApiResult<ForgetInfo> {
@@ -116,12 +117,14 @@ pub(crate) async fn dead_letter(api: Api, call: Call<AddDeadLetter>) -> ApiResul
 
 pub(crate) async fn retrying(api: Api, call: Call<ListRetrying>) -> ApiResult<RetryingList> {
     let name = group(call.path.group)?;
-    let (mut events, n_all) = api.admin().retrying(&name, DEAD_LETTERS_MAX).await?;
-    if !call.request.identity().can_read_group(name.as_str()) {
-        hide(events.iter_mut().map(|event| &mut event.message));
-    }
+    let (events, n_all) = api.admin().retrying(&name, DEAD_LETTERS_MAX).await?;
     let more = n_all - events.len();
-    ok(&RetryingList { events, more })
+    let list = RetryingList { events, more };
+    let identity = call.request.identity();
+    match identity.clear_group(&name) {
+        Ok(clearance) => ok_cleared(clearance, &list),
+        Err(_) => ok_for(&identity, list),
+    }
 }
 
 pub(crate) async fn retry(api: Api, call: Call<Retry>) -> ApiResult<RetryInfo> {

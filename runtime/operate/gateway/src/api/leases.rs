@@ -11,7 +11,7 @@ use tidings_types::seam::millis;
 use tidings_types::share::Share;
 use tokio::time::sleep;
 
-use crate::api::{Api, ApiResult, Call, ok, untyped};
+use crate::api::{Api, ApiResult, Call, cleared, ok, ok_cleared};
 use crate::caller::{Action, Caller};
 use crate::consumer::{client_id, consumer, terms};
 use crate::emit::wants_reply;
@@ -24,6 +24,7 @@ use crate::problem::Problem;
 
 pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<LeaseInfo> {
     let (name, caller) = (group(call.path.group)?, call.request.caller());
+    let clearance = call.request.identity().clear_group(&name)?;
     let user_agent = call.request.http.headers().get(USER_AGENT);
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
     let forwardable = Forwardable::of(&call.request.http);
@@ -37,7 +38,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         body.wait_ms = Some(millis(terms.wait).min(FORWARDED_WAIT_MS));
         for &host in hosts {
             if let Some(response) = request.send(api.handle(), host, &body).await {
-                return untyped(response);
+                return cleared(clearance, response);
             }
         }
         granted =
@@ -46,7 +47,7 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
     }
     let Grant { instance, is_catching_up, lease } = granted?;
     let events = lease.iter().flat_map(|lease| &lease.events);
-    untyped(ok(&LeaseInfo {
+    let info = LeaseInfo {
         instance: instance.to_string(),
         group: consumer.group.to_string(),
         now_ms: api.handle().wall_ms(),
@@ -54,7 +55,9 @@ pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<Leas
         lease: lease.as_ref().map(|lease| lease.id.to_string()),
         expires_in_ms: lease.as_ref().map(|_| millis(terms.duration)),
         events: events.map(|event| describe(event, &consumer)).collect(),
-    })?)
+    };
+    // The type in the route table cannot borrow.
+    cleared(clearance, ok_cleared(clearance, &info)?)
 }
 
 pub(crate) async fn stop_client(api: Api, call: Call<StopClient>) -> ApiResult<Empty> {

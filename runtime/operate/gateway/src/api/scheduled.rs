@@ -5,6 +5,7 @@ use tidings_api::routes::{CancelScheduled, ListScheduled};
 use tidings_api::{CancelInfo, ScheduledList};
 
 use crate::api::{Api, ApiResult, Call, ok, ok_for};
+use crate::caller::Action;
 use crate::error_codes;
 use crate::params::topic;
 use crate::problem::Problem;
@@ -26,8 +27,18 @@ pub(crate) async fn list(api: Api, call: Call<ListScheduled>) -> ApiResult<Sched
 
 pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<CancelInfo> {
     let (id, name) = (call.path.id, call.query.topic.map(topic).transpose()?);
-    match api.admin().cancel_scheduled(&id, name.as_ref(), call.query.source.as_deref()).await? {
-        0 => Err(FindError::NotFound { what: format!("scheduled event {id}") }.into()),
-        cancelled => ok(&CancelInfo { cancelled }),
+    let (caller, identity) = (call.request.caller(), call.request.identity());
+    if let Some(name) = &name {
+        caller.check(api.handle(), Action::Publish(name.clone())).await?;
     }
+    // The owner of a topic may cancel the events of all its publishers.
+    let is_owner = name.as_ref().is_some_and(|name| identity.can_operate_topic(name));
+    let credential = caller.credential().filter(|_| !is_owner);
+    let source = call.query.source.as_deref();
+    let cancelled = api.admin().cancel_scheduled_of(credential, &id, name.as_ref(), source).await?;
+    if cancelled == 0 {
+        let of = credential.map(|name| format!(" of the credential {name}")).unwrap_or_default();
+        return Err(FindError::NotFound { what: format!("scheduled event {id}{of}") }.into());
+    }
+    ok(&CancelInfo { cancelled })
 }

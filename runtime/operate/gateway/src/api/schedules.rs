@@ -7,7 +7,7 @@ use tidings_types::cron::{Definition, ScheduleRefused, TickData, TickEvent, Timi
 use tidings_types::event::NewEvent;
 use tidings_types::name::{ScheduleName, TopicName};
 
-use crate::api::{Api, ApiResult, Call, ok, ok_for};
+use crate::api::{Api, ApiResult, Call, ok_for};
 use crate::consumer::wrong;
 use crate::error_codes;
 use crate::event_check::check_events;
@@ -23,6 +23,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowSchedule>) -> ApiResult<Schedu
 
 pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<ScheduleInfo> {
     let (caller, name, node) = (call.request.caller(), schedule(call.path.name)?, api.handle());
+    let identity = call.request.identity();
     let NewSchedule { cron, zone, topic, kind, key, data } = api.read_json(call.request).await?;
     if name.short() != name.as_str() {
         let reason = "a name with a dot belongs to a service; change the schedule in its code, or choose another name";
@@ -59,17 +60,17 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
     };
 
     let definition = Definition { timing, topic, group: None, event: TickEvent { key, ..event } };
-    ok(&api.admin().set_schedule(&name, definition).await?)
+    ok_for(&identity, api.admin().set_schedule(&name, definition).await?)
 }
 
 pub(crate) async fn run(api: Api, call: Call<RunSchedule>) -> ApiResult<ScheduleInfo> {
-    let name = schedule(call.path.name)?;
+    let (name, identity) = (schedule(call.path.name)?, call.request.identity());
     let Empty {} = api.read_json(call.request).await?;
-    ok(&api.admin().run_schedule(&name).await?)
+    ok_for(&identity, api.admin().run_schedule(&name).await?)
 }
 
 pub(crate) async fn remove(api: Api, call: Call<RemoveSchedule>) -> ApiResult<ScheduleInfo> {
-    ok(&api.admin().remove_schedule(&schedule(call.path.name)?).await?)
+    ok_for(&call.request.identity(), api.admin().remove_schedule(&schedule(call.path.name)?).await?)
 }
 
 /// The data of a tick at this time, unless the schedule has data of its own.

@@ -15,7 +15,7 @@ use tidings_types::limits::SCHEMA_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner};
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, description, ok};
 use crate::caller::{Action, Caller};
 use crate::error_codes;
 use crate::event_request::json_problem;
@@ -33,7 +33,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowSchemas>) -> ApiResult<TopicTy
 }
 
 pub(crate) async fn asyncapi(api: Api, _: Call<DescribeEvents>) -> ApiResult<Value> {
-    ok(&api.admin().asyncapi().await?)
+    description(api.admin().asyncapi().await?.to_string())
 }
 
 /// The response has nothing of other owners, because credentials may use this route.

@@ -14,13 +14,15 @@ use tidings_api::{
 use tidings_types::name::TopicName;
 use tidings_types::offset::Offset;
 
-use crate::api::{Api, ApiResult, Call, ok};
+use crate::api::{Api, ApiResult, Call, ok, ok_cleared};
 use crate::error_codes;
 use crate::limits::{PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX};
 use crate::params::group;
 use crate::problem::Problem;
 
 pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateInfo> {
+    let name = group(call.path.group)?;
+    let clearance = call.request.identity().clear_group(&name)?;
     let ReadStateQuery { key, after, cluster } = call.query;
     let after = after.as_deref().map(event).transpose()?;
     if let Some((topic, offset)) = &after
@@ -28,7 +30,7 @@ pub(crate) async fn show(api: Api, call: Call<ShowState>) -> ApiResult<KeyStateI
     {
         api.admin().check_seen(topic, offset.checked_plus(1).unwrap_or(*offset), cluster).await?;
     }
-    ok(&api.admin().key_state(&group(call.path.group)?, &key, after).await?)
+    ok_cleared(clearance, &api.admin().key_state(&name, &key, after).await?)
 }
 
 fn event(text: &str) -> Result<(TopicName, Offset), Problem> {
@@ -63,15 +65,17 @@ fn cursor_text(cursor: Option<Bytes>) -> Option<String> {
 }
 
 pub(crate) async fn keys(api: Api, call: Call<ListStates>) -> ApiResult<KeyStatePage> {
-    let (keys, cursor) =
-        api.admin().key_states(&group(call.path.group)?, checked(call.query)?).await?;
-    ok(&KeyStatePage { keys, cursor: cursor_text(cursor) })
+    let name = group(call.path.group)?;
+    let clearance = call.request.identity().clear_group(&name)?;
+    let (keys, cursor) = api.admin().key_states(&name, checked(call.query)?).await?;
+    ok_cleared(clearance, &KeyStatePage { keys, cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn timers(api: Api, call: Call<ListTimers>) -> ApiResult<TimerPage> {
-    let (timers, cursor) =
-        api.admin().timers(&group(call.path.group)?, checked(call.query)?).await?;
-    ok(&TimerPage { timers, cursor: cursor_text(cursor) })
+    let name = group(call.path.group)?;
+    let clearance = call.request.identity().clear_group(&name)?;
+    let (timers, cursor) = api.admin().timers(&name, checked(call.query)?).await?;
+    ok_cleared(clearance, &TimerPage { timers, cursor: cursor_text(cursor) })
 }
 
 pub(crate) async fn reset(api: Api, call: Call<ResetState>) -> ApiResult<ResetInfo> {

@@ -83,6 +83,24 @@ fn a_change_is_recorded_once_at_any_node_and_a_dry_run_is_not() {
     assert!((0..3_000).any(|_| is_named() || pause()));
 }
 
+/// Bob reads pages without the first request of a backup.
+#[test]
+fn each_backup_is_recorded_once_and_so_are_pages_alone() {
+    let node = served();
+    let [ann, bob] = ["ann", "bob"].map(|name| Person::new(&node, name, "admin", None));
+    let page = format!("GET /v1/backup/rows?cluster={}", node.admin.node().cluster_id());
+    for _ in 0..2 {
+        for (person, request) in [(&ann, "GET /v1/backup/state"), (&ann, &page), (&bob, &page)] {
+            assert_eq!(person.ask(&node, request, "").status, 200, "{request}");
+        }
+    }
+    for (by, expected) in [("ann", &["export state"; 2][..]), ("bob", &["export rows"])] {
+        let actions =
+            || Vec::from_iter(records(&node, by, true).iter().map(|it| it["action"].clone()));
+        assert!((0..3_000).any(|_| actions() == expected || pause()), "{:?}", actions());
+    }
+}
+
 #[test]
 fn not_even_an_administrator_can_write_or_shorten_the_audit_topic() {
     let node = served();

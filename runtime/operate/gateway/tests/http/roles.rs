@@ -23,17 +23,23 @@ pub(crate) struct Person {
 }
 
 impl Person {
-    /// `own` is a group with the topic that it reads, and to which the credential may publish.
+    /// `own` is a group with the topic that it reads, and which the credential owns.
     pub(crate) fn new(
         node: &Served,
         name: &'static str,
         role: &str,
         own: Option<(&str, &str)>,
     ) -> Self {
-        let mut new = json!({"name": name, "role": role});
+        let mut new = json!({"role": role});
         if let Some((group, topic)) = own {
-            (new["consume"], new["publish"]) = (json!({group: [topic]}), json!([topic]));
+            (new["consume"], new["own"]) = (json!({group: [topic]}), json!([topic]));
         }
+        Self::with(node, name, new)
+    }
+
+    /// `new` has the fields of a new credential, except for its name.
+    pub(crate) fn with(node: &Served, name: &'static str, mut new: Value) -> Self {
+        new["name"] = name.into();
         let issued = node.post("/v1/credentials", &new.to_string()).json();
         let secret = issued["secret"].as_str().unwrap();
         let headers =
@@ -48,7 +54,7 @@ impl Person {
     }
 
     /// The lines of the response to `GET /v1/live`.
-    fn watch(&self, node: &Served) -> impl Iterator<Item = String> + use<> {
+    pub(crate) fn watch(&self, node: &Served) -> impl Iterator<Item = String> + use<> {
         let mut stream = node.connect();
         write!(stream, "GET /v1/live HTTP/1.0\r\n{}\r\n", self.headers).unwrap();
         BufReader::new(stream).lines().map(Result::unwrap)
@@ -102,7 +108,9 @@ fn allowed(route: Route) -> &'static str {
         ShowCaller | DescribeApi | ExplainCode | StopClient => {
             "program stranger metrics viewer reader owner neighbour"
         }
-        Publish | Lease | Report | CreateTopic | RegisterSchema => "program owner",
+        Publish | Lease | Report | CreateTopic | RegisterSchema | CancelScheduled => {
+            "program owner"
+        }
         Metrics => "metrics viewer reader owner neighbour",
         ShowGroup => "program viewer reader owner neighbour",
         ShowState => "program reader owner",
@@ -133,14 +141,15 @@ fn allowed(route: Route) -> &'static str {
         | ListNodes
         | ShowHistory
         | ListIncidents => "viewer reader owner neighbour",
-        ChangeTopic | RemoveTopic | RemoveSchemas | CancelScheduled | ChangeGroup | RemoveGroup
-        | PauseGroup | ResumeGroup | Seek | Unsubscribe | ForgetType | Retry | SetState
-        | RemoveState | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard
-        | RestartService => "owner",
+        ChangeTopic | RemoveTopic | RemoveSchemas | ChangeGroup | RemoveGroup | PauseGroup
+        | ResumeGroup | Seek | Unsubscribe | ForgetType | Retry | SetState | RemoveState
+        | ResetState | AddDeadLetter | EditDeadLetter | Redrive | Discard | RestartService => {
+            "owner"
+        }
         ExportState | ExportEvents | ExportRows | ExportEntries | ExportRetractions | Erase
         | SetSchedule | RemoveSchedule | RunSchedule | ListCredentials | CreateCredential
-        | ShowCredential | RevokeCredential | SetPermissions | RotateCredential | DrainNode
-        | RemoveNodes | ContinueWithout | AdvanceTime => "",
+        | ShowCredential | RevokeCredential | SetPermissions | SetExpiry | RotateCredential
+        | DrainNode | RemoveNodes | ContinueWithout | AdvanceTime => "",
     }
 }
 
@@ -263,7 +272,6 @@ fn hidden_data_cannot_be_reached_by_a_search_or_through_an_own_group() {
         (&viewer, "GET /a-route-of-a-service", 403),
         (&owner, "GET /v1/dead?error=S", 403),
         (&owner, "GET /v1/dead?error=S&group=mail", 200),
-        (&owner, "DELETE /v1/scheduled/e1", 403),
         (&owner, "GET /v1/topics/tidings.audit/events", 403),
         (&without_topic, "POST /v1/groups/mail/dead-letter", 403),
     ] {

@@ -94,7 +94,9 @@ class Transport(ABC):
             if status == 401 and self.nodes.headers(max_age=0) != own_headers:
                 continue
             if status < 500 and answer.retry in ("never", "after_refresh"):
-                raise _refusal(status, answer)
+                refusal = _refusal(status, answer)
+                refusal.follows_unknown_outcome = is_outcome_unknown
+                raise refusal
             log.debug("%s %s has failed: %s", method, url, answer.detail)
             reason = f"{node}: {answer.detail}"
             is_outcome_unknown |= answer.retry == "unknown" or status == 500

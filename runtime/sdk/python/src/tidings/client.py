@@ -197,6 +197,33 @@ class AsyncClient:
             stored = await self._post(new, _wire.Schedule, deadline)
         return Scheduled(id, new.topic, datetime.fromisoformat(stored.deliver_at), stored.duplicate)
 
+    async def cancel(self, id: str, *, topic: str | None = None) -> bool:
+        """Deletes a scheduled event, so that it is never published.
+
+        Returns `False` if no such event waits, for example because it was due. With a credential,
+        it finds only the events that this credential has scheduled, and those that its services
+        have emitted for later. If several topics have the id, it raises `Refused` unless `topic`
+        names one. After `Unavailable`, the event may be cancelled.
+        """
+        query = "?" + urlencode({"topic": topic}) if topic else ""
+        path = f"/v1/scheduled/{quote(id, safe='')}{query}"
+        deadline = time.monotonic() + self._timeout
+        async with self._admit([], self._requests, deadline):
+            try:
+                await self._transport.request(
+                    "DELETE", path, None, _wire.Response, deadline=deadline
+                )
+            except Refused as refused:
+                if refused.code != _NOT_FOUND:
+                    raise
+                if refused.follows_unknown_outcome:
+                    reason = (
+                        f"{id} no longer waits, but an unanswered attempt may have cancelled it"
+                    )
+                    raise Unavailable(reason) from None
+                return False
+        return True
+
     async def ask(
         self,
         group: str | Group,

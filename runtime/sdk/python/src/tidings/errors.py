@@ -30,7 +30,10 @@ class Refused(TidingsError):
         status: The HTTP status.
         code: The stable code, such as `T0129`. It is empty if a proxy has answered.
         fields: The fault of each field that breaks a schema, by pointers such as `#/data/grams`.
+        follows_unknown_outcome: An earlier attempt of the request may have been carried out.
     """
+
+    follows_unknown_outcome = False
 
     def __init__(
         self, message: str, status: int = 0, code: str = "", fields: Mapping[str, str] | None = None

@@ -179,8 +179,14 @@ fn execute(
         // The leader proposes a `RemoveScheduled` instead.
         Command::CancelScheduled { .. } => Err(Refused::Malformed),
         Command::ChangeCredential { name, change } => {
+            let owned = |state: &StateMachine| {
+                state.credential(&name).map(|it| it.permissions.own.clone()).unwrap_or_default()
+            };
+            let owned_before = owned(state);
             let reply = state.change_credential(name.clone(), change)?;
             state.remove_forbidden_schemas(&name, effects);
+            // The owners of a topic decide which of its schemas are enforced.
+            effects.extend((owned(state) != owned_before).then_some(Effect::SchemasChanged));
             Ok(reply)
         }
         Command::OnBehalfOf { credential, command } => {

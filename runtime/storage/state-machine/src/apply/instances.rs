@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use tidings_types::credential::{Credential, PreviousSecret};
+use tidings_types::credential::Credential;
 use tidings_types::effect::{CommandReply, Effect, Refused};
 use tidings_types::id::{Incarnation, InstanceNonce, NodeId};
 use tidings_types::layout::command::{CredentialChange, InstanceHost};
@@ -44,11 +44,9 @@ impl StateMachine {
                 Credential { permissions, ..old }
             }
             (CredentialChange::Rotate { verifier, wall_ms, keep_old_ms }, Some(old)) => {
-                let expires_ms = wall_ms.saturating_add(keep_old_ms);
-                let previous = PreviousSecret { verifier: old.verifier, expires_ms };
-                let previous = (0 < keep_old_ms).then_some(previous);
-                Credential { verifier, issued_ms: wall_ms, previous, ..old }
+                old.rotated(verifier, wall_ms, keep_old_ms)
             }
+            (CredentialChange::SetExpiry(expiry), Some(old)) => Credential { expiry, ..old },
         };
         if PERMISSIONS_MAX < changed.permissions.n_names() {
             return Err(Refused::TooManyPermissions);

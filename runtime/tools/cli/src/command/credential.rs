@@ -1,18 +1,19 @@
 //! `tidings credential`: create, list, change, rotate and revoke the credentials of services and people.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Subcommand;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use tidings::api::routes::{
-    CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetPermissions,
-    ShowCaller, ShowCredential,
+    CreateCredential, ListCredentials, RevokeCredential, RotateCredential, SetExpiry,
+    SetPermissions, ShowCaller, ShowCredential,
 };
 use tidings::api::{
-    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, PermissionsInfo, RotateRequest,
+    CallerInfo, CredentialInfo, IssuedCredential, NewCredential, NewExpiry, PermissionsInfo,
+    RotateRequest,
 };
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -35,6 +36,9 @@ pub(crate) enum Command {
         /// Events per second that it may publish and emit in the whole cluster
         #[arg(long, value_name = "EVENTS", default_value = UNLIMITED)]
         publish_rate: Rate,
+        /// How long it is valid from now and after each rotation, such as 90d
+        #[arg(long, value_name = "DURATION", default_value = NEVER)]
+        expires_in: Lifetime,
     },
     /// List credentials with their permissions
     Ls,
@@ -62,7 +66,16 @@ pub(crate) enum Command {
         #[arg(long, value_name = "EVENTS")]
         publish_rate: Rate,
     },
-    /// Replace the secret, and print the new secret once
+    /// Set or lift the expiry, and keep the secret
+    Expire {
+        /// Name of the credential
+        #[arg(value_parser = parse_name)]
+        name: CredentialName,
+        /// How long it is valid from now and after each rotation, such as 90d, or 'never' to lift the expiry
+        #[arg(long = "in", value_name = "DURATION")]
+        lifetime: Lifetime,
+    },
+    /// Replace the secret, renew the expiry, and print the new secret once
     Rotate {
         /// Name of the credential
         #[arg(value_parser = parse_name)]
@@ -81,18 +94,22 @@ pub(crate) enum Command {
 }
 
 const CREATE_EXAMPLE: &str = "Examples:
-  tidings credential create ann --role viewer > ann.token
+  tidings credential create ann --role viewer --expires-in 90d > ann.token
+  tidings credential create bob --role team --consume billing=orders --own invoices > bob.token
   secret=$(tidings credential create billing --consume billing=orders,payments --publish invoices)
   TIDINGS_CONNECT=127.0.0.1:7272 TIDINGS_CREDENTIAL=$secret ./billing";
 
 const UNLIMITED: &str = "unlimited";
+const NEVER: &str = "never";
 
-const HEADER: [&str; 8] = [
+const HEADER: [&str; 10] = [
     "CREDENTIAL",
     "CONSUME",
     "PUBLISH",
+    "OWN",
     "INSTANCES",
     "ISSUED",
+    "EXPIRES",
     "OLD-SECRET-UNTIL",
     "PUBLISH-RATE",
     "ROLE",
@@ -108,9 +125,13 @@ pub(crate) struct Grants {
     /// reads tidings.schedules
     #[arg(long, value_name = "GROUP=TOPIC,...")]
     consume: Vec<Consume>,
-    /// Topics to publish to. In both flags, a topic can be a prefix such as 'orders.*'
+    /// Topics to publish to. In all flags, a topic can be a prefix such as 'orders.*'
     #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
     publish: Vec<TopicPattern>,
+    /// Topics that it owns: it publishes to them, and its schemas come first. A team also reads, changes and
+    /// removes them
+    #[arg(long, value_name = "TOPIC,...", value_delimiter = ',')]
+    own: Vec<TopicPattern>,
 }
 
 /// The value of one `--consume`.
@@ -124,13 +145,20 @@ struct Consume {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rate(Option<NonZeroU32>);
 
+/// The milliseconds until a credential expires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lifetime(Option<NonZeroU64>);
+
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
     let (client, output) = (context.client()?, &context.output);
     match command {
-        Command::Create { grants, role, publish_rate: Rate(publish_rate) } => {
+        Command::Create { grants, role, publish_rate: Rate(publish_rate), expires_in } => {
             let permissions =
                 grants.added_to(Permissions { publish_rate, role, ..Permissions::default() });
-            let new = NewCredential::new(&grants.name, &permissions);
+            let new = NewCredential {
+                expires_in_ms: expires_in.0,
+                ..NewCredential::new(&grants.name, &permissions)
+            };
             print_secret(output, &client.call(CreateCredential::request(&new)).await?)?;
             explain_use(output, &grants.name, &permissions);
         }
@@ -154,6 +182,14 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         }
         Command::Limit { name, publish_rate: Rate(publish_rate) } => {
             change(context, &name, |now| Ok(Permissions { publish_rate, ..now })).await?;
+        }
+        Command::Expire { name, lifetime: Lifetime(expires_in_ms) } => {
+            let request = SetExpiry::request(name.as_str(), &NewExpiry { expires_in_ms });
+            output.one(&client.call(request).await?, |changed| match &changed.expires_at {
+                Some(time) => format!("credential {name} expires at {time}"),
+                None => format!("credential {name} is valid until it is revoked"),
+            })?;
+            output.next(&["tidings credential ls"]);
         }
         Command::Rotate { name, keep_old } => {
             let terms = RotateRequest { keep_old_ms: millis(keep_old) };
@@ -204,6 +240,9 @@ fn print_secret(output: &Output, issued: &IssuedCredential) -> Result<(), CliErr
     output.one(issued, |issued| issued.secret.clone())?;
     let name = &issued.credential.name;
     output.hint(&format!("keep this secret of the credential {name}: it cannot be shown again"));
+    if let Some(time) = &issued.credential.expires_at {
+        output.hint(&format!("it expires at {time}, and `tidings status` warns before that"));
+    }
     Ok(())
 }
 
@@ -228,11 +267,11 @@ async fn change(
 impl Grants {
     /// The credential to change, if any permission is named.
     fn checked_name(&self) -> Result<&CredentialName, CliError> {
-        if self.consume.is_empty() && self.publish.is_empty() {
+        if self.consume.is_empty() && self.publish.is_empty() && self.own.is_empty() {
             let what = "no permission is named".to_owned();
             return Err(CliError::Usage {
                 what,
-                help: "add --consume GROUP=TOPIC or --publish TOPIC",
+                help: "add --consume GROUP=TOPIC, --publish TOPIC or --own TOPIC",
             });
         }
         Ok(&self.name)
@@ -243,6 +282,7 @@ impl Grants {
             permissions.consume.entry(group.clone()).or_default().extend(topics.iter().cloned());
         }
         permissions.publish.extend(self.publish.iter().cloned());
+        permissions.own.extend(self.own.iter().cloned());
         permissions
     }
 
@@ -260,6 +300,19 @@ impl Grants {
             &self.publish.iter().cloned().collect(),
             &mut permissions.publish,
         )?;
+        self.withdraw("--own ", &self.own.iter().cloned().collect(), &mut permissions.own)?;
+        for topic in &self.publish {
+            if let Some(owned) = permissions.own.iter().find(|it| it.includes(topic.as_str())) {
+                let name = &self.name;
+                return Err(CliError::Usage {
+                    what: format!(
+                        "credential {name} would still allow `--publish {topic}` through `--own {owned}`; \
+                         nothing was changed"
+                    ),
+                    help: "an owner may publish, so deny `--own` too",
+                });
+            }
+        }
         Ok(permissions)
     }
 
@@ -324,6 +377,22 @@ impl FromStr for Rate {
     }
 }
 
+impl FromStr for Lifetime {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == NEVER {
+            return Ok(Self(None));
+        }
+        match NonZeroU64::new(millis(parse_duration(text)?)) {
+            Some(lifetime_ms) => Ok(Self(Some(lifetime_ms))),
+            None => {
+                Err("expected a time such as 90d; `revoke` ends a credential at once".to_owned())
+            }
+        }
+    }
+}
+
 fn parse_name(text: &str) -> Result<CredentialName, BadName> {
     CredentialName::new(text)
 }
@@ -335,28 +404,34 @@ fn role_parser() -> impl TypedValueParser<Value = Role> {
             Role::Metrics => "Read /metrics",
             Role::Viewer => "Look at the cluster, without payloads, state and error texts",
             Role::Reader => "Look at the cluster, with payloads, state and error texts",
-            Role::Team => "Look like a viewer, and read and operate its own groups and topics",
+            Role::Team => {
+                "Look like a viewer, and read and operate its groups and the topics that it owns"
+            }
             Role::Admin => "Do everything",
         })
     };
     PossibleValuesParser::new(Role::ALL.map(value)).try_map(|name| name.parse::<Role>())
 }
 
-fn caller_text(CallerInfo { name, permissions }: &CallerInfo) -> String {
-    let [consume, publish] = grant_cells(permissions);
-    let cells = [name.clone().unwrap_or_default(), permissions.role.clone(), consume, publish];
-    table(&["CREDENTIAL", "ROLE", "CONSUME", "PUBLISH"], [cells.map(or_dash).to_vec()].into_iter())
+fn caller_text(CallerInfo { name, expires_at, permissions }: &CallerInfo) -> String {
+    let header = ["CREDENTIAL", "ROLE", "CONSUME", "PUBLISH", "OWN", "EXPIRES"];
+    let [consume, publish, own] = grant_cells(permissions);
+    let [name, expires_at] = [name, expires_at].map(|text| text.clone().unwrap_or_default());
+    let cells = [name, permissions.role.clone(), consume, publish, own, expires_at];
+    table(&header, [cells.map(or_dash).to_vec()].into_iter())
 }
 
 fn cells(credential: &CredentialInfo) -> Vec<String> {
     let PermissionsInfo { publish_rate, role, .. } = &credential.permissions;
-    let [consume, publish] = grant_cells(&credential.permissions);
+    let [consume, publish, own] = grant_cells(&credential.permissions);
     let cells = [
         credential.name.clone(),
         consume,
         publish,
+        own,
         count(credential.instances),
         credential.issued_at.clone(),
+        credential.expires_at.clone().unwrap_or_default(),
         credential.old_secret_expires_at.clone().unwrap_or_default(),
         publish_rate.map(|rate| format!("{rate}/s")).unwrap_or_default(),
         role.clone(),
@@ -364,13 +439,13 @@ fn cells(credential: &CredentialInfo) -> Vec<String> {
     cells.map(or_dash).into()
 }
 
-fn grant_cells(PermissionsInfo { consume, publish, .. }: &PermissionsInfo) -> [String; 2] {
+fn grant_cells(PermissionsInfo { consume, publish, own, .. }: &PermissionsInfo) -> [String; 3] {
     let list = |topics: &BTreeSet<_>| {
         topics.iter().map(TopicPattern::to_string).collect::<Vec<_>>().join(",")
     };
     let groups: Vec<_> =
         consume.iter().map(|(group, topics)| format!("{group}={}", list(topics))).collect();
-    [groups.join(" "), list(publish)]
+    [groups.join(" "), list(publish), list(own)]
 }
 
 fn or_dash(cell: String) -> String {
@@ -388,6 +463,7 @@ mod tests {
             name: CredentialName::new("billing").unwrap(),
             consume: consume.split_whitespace().map(|it| it.parse().unwrap()).collect(),
             publish: publish.split_whitespace().map(|it| it.parse().unwrap()).collect(),
+            own: Vec::new(),
         }
     }
 
@@ -395,7 +471,7 @@ mod tests {
     fn a_denial_takes_effect_or_fails() {
         let granted = grants("a=x,y b=x a=z", "eu.* eu.paris us").added_to(Permissions::default());
         let deny = |consume, publish| grants(consume, publish).taken_from(granted.clone());
-        let expected = json!({"consume": {"a": ["y", "z"]}, "publish": ["us"], "publish_rate": null, "role": "service"});
+        let expected = json!({"consume": {"a": ["y", "z"]}, "publish": ["us"], "own": [], "publish_rate": null, "role": "service"});
         assert_eq!(json!(deny("a=x b=x", "eu.* eu.paris").unwrap()), expected);
         for (consume, publish, fault) in [
             ("b=y", "", "does not have `--consume b=y`"),
@@ -405,6 +481,9 @@ mod tests {
             let error = deny(consume, publish).unwrap_err().to_string();
             assert!(error.contains(fault), "{error}");
         }
+        let owner = Permissions { own: ["u*".parse().unwrap()].into(), ..granted.clone() };
+        let error = grants("", "us").taken_from(owner).unwrap_err().to_string();
+        assert!(error.contains("through `--own u*`"), "{error}");
         for invalid in ["a", "a=", "=x", "a=x,", "a.i7=x"] {
             assert!(invalid.parse::<Consume>().is_err(), "{invalid}");
         }
