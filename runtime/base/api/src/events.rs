@@ -13,7 +13,7 @@ use tidings_types::offset::EventPosition;
 
 use crate::backlog::WaitInfo;
 use crate::fields::null_as_default;
-use crate::json;
+use crate::payload::{TOMBSTONE, json_text};
 use crate::text::time_text;
 
 /// An event, as it is read from a topic.
@@ -32,7 +32,7 @@ pub struct EventInfo {
     pub key: Option<String>,
     /// The publisher's wall clock, RFC 3339.
     pub time: String,
-    /// The payload, if it is JSON that consumers can decode; `null` otherwise.
+    /// The payload, if it is JSON that consumers can decode and has no other content type; `null` otherwise.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Value>))]
     pub data: Option<Box<RawValue>>,
     /// The payload in base64, unless `data` on one line has exactly its bytes. So JSON with line
@@ -47,13 +47,14 @@ impl EventInfo {
     /// Converts a stored event.
     pub fn new(position: impl Into<EventPosition>, event: &Event) -> Self {
         let payload = event.payload();
-        let text = str::from_utf8(payload).ok().filter(|text| json::check(text).is_ok());
+        let headers = headers::parse(event.headers()).unwrap_or_default();
+        let text = json_text(payload, &headers);
         let data = text.and_then(|text| RawValue::from_string(text.to_owned()).ok());
         let is_exact = data.as_ref().is_some_and(|data| data.get().len() == payload.len())
             && !payload.contains(&b'\n')
             && !payload.contains(&b'\r');
         let data_base64 = (!is_exact).then(|| STANDARD.encode(payload));
-        let headers = headers::parse(event.headers()).unwrap_or_default().into_iter();
+        let headers = headers.into_iter();
         let EventPosition { partition, offset } = position.into();
         Self {
             partition,
@@ -67,6 +68,12 @@ impl EventInfo {
             data_base64,
             headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         }
+    }
+
+    /// Whether the event has no payload, and deletes its key.
+    pub fn is_tombstone(&self) -> bool {
+        self.data_base64.as_deref() == Some("")
+            && self.headers.iter().any(|(name, _)| name == TOMBSTONE)
     }
 
     /// Partition and offset together.

@@ -244,8 +244,12 @@ pub enum OutcomeKind {
     Skip,
     /// A failed attempt whose handler took too long.
     Timeout,
-    /// A dead letter whose data does not fit the handler.
+    /// The data does not fit the handler. The event becomes a dead letter at once, or pauses its key with `pause_key`.
+    /// A tombstone is skipped.
     Undecodable,
+    /// The state, an emitted event or the reply of the handler cannot be stored. The event becomes a dead letter at
+    /// once, or pauses its key with `pause_key`.
+    Unstorable,
     /// The key waits for a version that can read its state.
     UnreadableState,
     /// A system that the handler needs is down. The event waits without a limit, and uses no attempt.

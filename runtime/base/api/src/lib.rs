@@ -34,6 +34,7 @@ pub mod json;
 mod leases;
 #[cfg(feature = "openapi")]
 mod openapi;
+pub mod payload;
 mod plan;
 mod problem;
 mod publish;

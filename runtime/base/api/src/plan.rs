@@ -137,7 +137,7 @@ pub enum StartPosition {
     Latest,
 }
 
-/// The action after the last attempt.
+/// The action after the last attempt, and for an event that is undecodable or whose result cannot be stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

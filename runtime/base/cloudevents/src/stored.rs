@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tidings_api::payload::is_json_by_chance;
 use tidings_api::time_text;
 use tidings_config::quantity::parse_time_ms;
 use tidings_types::event::NewEvent;
@@ -146,7 +147,10 @@ impl CloudEvent {
         if self.attributes.contains_key(CONTENT_TYPE) {
             return;
         }
-        let is_json = || serde_json::from_slice::<&RawValue>(&self.data).is_ok();
+        let is_json = || {
+            !is_json_by_chance(&self.data)
+                && serde_json::from_slice::<&RawValue>(&self.data).is_ok()
+        };
         let found = self.header("content-type").or_else(|| is_json().then_some("application/json"));
         if let Some(content_type) = found.map(str::to_owned) {
             self.attributes.insert(CONTENT_TYPE.to_owned(), content_type);

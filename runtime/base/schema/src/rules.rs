@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use jsonschema::json::{JsonText, JsonTextNode};
 use tidings_api::FieldError;
+use tidings_api::payload::is_tombstone;
 use tidings_types::event::{NewEvent, kind_without_version};
 use tidings_types::schema::{RegisteredSchema, SchemaOwner, TopicTypes};
 
@@ -209,7 +210,7 @@ fn check_event(
         owner: owner.clone(),
         errors,
     };
-    if !meter::spend(event.payload.len()) {
+    if !meter::spend(event.payload.len()) || is_tombstone(event.payload, event.headers) {
         return Ok(None);
     }
     let mut wrong_key = None;

@@ -11,7 +11,7 @@ use crate::api::Api;
 use crate::caller::Caller;
 use crate::error_codes;
 use crate::forward::{IsForwarded, read_response, write_request};
-use crate::limits::COMMAND_BYTES_MAX;
+use crate::limits::{COMMAND_BYTES_MAX, REPORT_BYTES_MAX};
 use crate::params::PathParams;
 use crate::problem::Problem;
 
@@ -86,7 +86,7 @@ async fn ask_node_of_lease(
         return Ok(next.run(request).await);
     }
     let (parts, body) = request.into_parts();
-    let body = api.read_body(&Caller::of(&parts.extensions), body, COMMAND_BYTES_MAX).await?;
+    let body = api.read_body(&Caller::of(&parts.extensions), body, REPORT_BYTES_MAX).await?;
     match api.handle().forward_http_to(node, write_request(&parts, &body.bytes)).await {
         Err(CommandError::NotProposed) => {
             if api.leases().has_lost_node(&lease).await {

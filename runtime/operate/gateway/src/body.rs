@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
 use tidings_node::shared::shares::Reservation;
+use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -111,8 +112,17 @@ impl BodyBudget {
     }
 }
 
+/// A body may exceed the size of its events only to leave room for their encoding. So the error names the limit of the
+/// events, which is the limit that the sender has to keep.
 fn too_large(n_bytes: u64, bytes_max: usize) -> Problem {
-    let detail = format!("body of {n_bytes} bytes or more exceeds {bytes_max} bytes");
+    let detail = if bytes_max > EVENT_BYTES_MAX {
+        format!(
+            "body of {n_bytes} bytes or more is too large: an event, a batch, or the events of one \
+             handler call may take {EVENT_BYTES_MAX} bytes"
+        )
+    } else {
+        format!("body of {n_bytes} bytes or more exceeds {bytes_max} bytes")
+    };
     Problem::new(error_codes::BODY_TOO_LARGE, detail)
 }
 

@@ -15,7 +15,6 @@ use tidings_node::telemetry::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::event::{ID_BYTES, NewEvent};
-use tidings_types::layout::headers;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -86,17 +85,7 @@ impl Emitted {
             if cause.delivery.given_up.is_some() { ids.for_dead_letter() } else { ids }
         };
         let id = self.ids.get_or_insert_with(first).make(topic.as_str(), request.kind(), &mut id);
-        let event = request.as_new(id, now_ms);
-        let own = headers::parse(event.headers).unwrap_or_default().into_iter();
-        let own: Vec<_> = own.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-        let propagated: Vec<_> = plan.propagated.iter().map(String::as_str).collect();
-        let headers = of_emitted(
-            (event.kind, &own, delay_ms),
-            &cause.delivery,
-            (group.as_str(), &propagated),
-        )
-        .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
-        let mut event = NewEvent { headers: &headers, ..event };
+        let mut event = request.as_new(id, now_ms);
         event.check()?;
         let checked = match publisher.known_topic(&topic) {
             Some(topic) => {
@@ -106,6 +95,12 @@ impl Emitted {
         };
         checked.set_keys(std::slice::from_mut(&mut event));
         self.warnings.extend(warnings(&checked));
+        // The inherited headers depend on the key, which may come from the schema.
+        let propagated: Vec<_> = plan.propagated.iter().map(String::as_str).collect();
+        let headers = of_emitted(&event, delay_ms, &cause.delivery, (group.as_str(), &propagated))
+            .map_err(|reason| Problem::new(error_codes::BAD_EVENT, reason))?;
+        let event = NewEvent { headers: &headers, ..event };
+        event.check()?;
         let spans = PublishSpans::start(|| topic.to_string(), &[event]);
         let event = spans.traced_one(&event);
 

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use tidings_types::limits::{EVENT_BYTES_MAX, NODE_ADMITTED_BYTES_MAX};
+use tidings_types::limits::{EVENT_BYTES_MAX, FRAME_BYTES_MAX, NODE_ADMITTED_BYTES_MAX};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -11,6 +11,8 @@ const MIB: usize = 1024 * KIB;
 /// Largest body of a publish as sent. The encoded size has a tighter limit; the rest is for JSON
 /// syntax, and for an event that was read with both `data` and `data_base64`.
 pub const BODY_BYTES_MAX: usize = 3 * MIB;
+/// Largest body of a report. It has room for the most bytes that one handler may emit, in base64.
+pub const REPORT_BYTES_MAX: usize = 3 * MIB / 2;
 /// Largest body of any other request to `/v1`.
 pub const COMMAND_BYTES_MAX: usize = MIB;
 /// Largest response that the leader sends to a client of another node.
@@ -29,6 +31,10 @@ pub const TRACE_HEADER_BYTES_MAX: usize = 512;
 const _: () = assert!(
     REQUEST_ENCODED_BYTES_MAX < BODY_BYTES_MAX,
     "the largest event must fit into a body, or HTTP would have a tighter limit than the log"
+);
+const _: () = assert!(
+    REPORT_BYTES_MAX + HEAD_BYTES_MAX < FRAME_BYTES_MAX,
+    "a report must fit into a message to the node of its lease"
 );
 const _: () = assert!(
     BODY_BYTES_MAX <= BODIES_BYTES_MAX && BODIES_BYTES_MAX <= NODE_ADMITTED_BYTES_MAX,

@@ -6,10 +6,20 @@ import { compact, fieldsOf, indent, jsonError } from './json.js';
 /** `null` is a payload too, so `data` does not tell. */
 export const hasJson = (event) => event.data_base64 === undefined;
 
-export const payloadBlock = (event) => (hasJson(event) ? indent(event.data) : event.data_base64);
+const TOMBSTONE = 'tombstone: the key is deleted';
 
-export const payloadLine = (event) =>
-  hasJson(event) ? compact(event.data) : `not JSON; in base64: ${event.data_base64}`;
+const isTombstone = (event) =>
+  event.data_base64 === '' && (event.headers ?? []).some(([name]) => name === 'kafka-tombstone');
+
+export function payloadBlock(event) {
+  if (isTombstone(event)) return TOMBSTONE;
+  return hasJson(event) ? indent(event.data) : event.data_base64;
+}
+
+export function payloadLine(event) {
+  if (isTombstone(event)) return TOMBSTONE;
+  return hasJson(event) ? compact(event.data) : `not JSON; in base64: ${event.data_base64}`;
+}
 
 const isString = (text) => text.startsWith('"');
 const isId = (text) => /^"[0-9a-f-]{30,}"$/.test(text);
@@ -17,6 +27,7 @@ const unquote = (text) => text.slice(1, -1);
 
 /** A payload in few words: the values that people recognise, or its ids if there is nothing else. */
 export function summary(event) {
+  if (isTombstone(event)) return 'tombstone';
   if (!hasJson(event)) return 'not JSON';
   const line = compact(event.data);
   const fields = fieldsOf(line);

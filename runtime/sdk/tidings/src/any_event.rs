@@ -18,7 +18,7 @@ pub struct AnyEvent {
 }
 
 impl AnyEvent {
-    /// The content as it was published, which is usually JSON.
+    /// The content as it was published, which is usually JSON. It is empty for a tombstone.
     pub fn payload(&self) -> &[u8] {
         &self.payload
     }
@@ -48,5 +48,9 @@ impl Event for AnyEvent {
 
     fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
         Ok(Self { payload: payload.to_vec() })
+    }
+
+    fn tombstone() -> Option<Self> {
+        Some(Self { payload: Vec::new() })
     }
 }

@@ -4,6 +4,7 @@
 //! For another format, implement [`Event`](crate::event::Event) manually.
 
 mod checked;
+pub(crate) mod tree;
 
 use std::fmt::Display;
 use std::io;
@@ -12,7 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use crate::codec::checked::{Checked, NullsInSome, in_field};
+use crate::codec::checked::{Checked, Nulls, in_field};
+use crate::codec::tree::{Tree, is_reordering};
 
 /// An event's content cannot be encoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -112,8 +114,28 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     Ok(json)
 }
 
-fn write(value: &impl Serialize, target: impl io::Write) -> Result<NullsInSome, EncodeError> {
-    let nulls = NullsInSome::default();
+/// As [`to_json`], with `null` for each field that `skip_serializing_if` leaves out.
+pub(crate) fn to_json_with_skipped(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
+    let nulls = Nulls { fills_skipped: true, ..Nulls::default() };
+    serde_json::to_vec(&Checked::new(value, &nulls)).map_err(EncodeError::new)
+}
+
+/// Compares the encoding of a value with the encoding of its decoded copy, because types need not implement
+/// `PartialEq`. Formats other than JSON always pass.
+pub(crate) fn check_unchanged(written: &[u8], read_back: &[u8]) -> Result<(), EncodeError> {
+    if is_reordering(written, read_back) {
+        return Ok(());
+    }
+    let (Ok(written), Ok(read_back)) = (Tree::parse(written), Tree::parse(read_back)) else {
+        return Ok(());
+    };
+    let Some(path) = written.first_difference(&read_back) else { return Ok(()) };
+    let reason = "its own type would decode it as another value";
+    Err(EncodeError::new(in_field(&path.to_string(), reason)))
+}
+
+fn write(value: &impl Serialize, target: impl io::Write) -> Result<Nulls, EncodeError> {
+    let nulls = Nulls::default();
     serde_json::to_writer(target, &Checked::new(value, &nulls)).map_err(EncodeError::new)?;
     Ok(nulls)
 }

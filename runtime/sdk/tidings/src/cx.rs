@@ -75,9 +75,10 @@ impl Cx {
     ///
     /// The event inherits the headers `traceparent`, `tracestate`, `correlationid` and the headers that
     /// the plan [propagates](crate::plan::Plan::propagate), unless it
-    /// [has them itself](Event::with_header).
+    /// [has them itself](Event::with_header). With the key of the handled event, it also inherits the headers
+    /// that say which bytes this key has at Kafka.
     ///
-    /// The handled event becomes a dead letter in these cases:
+    /// The handled event becomes a dead letter, or [pauses its key](crate::plan::Plan::on_max_attempts), in these cases:
     /// - The events of one call exceed 1 MiB together, or the headers of one event exceed 16 KiB.
     /// - The event cannot be encoded, for example because a float in it is NaN.
     /// - The event sets the header `causationid`, `causationrounds` or `source`.
@@ -180,7 +181,7 @@ impl Cx {
     /// Fails if the handler has used a method of stateful handlers, although it has no state.
     pub(crate) fn check_stateless(&self) -> Handled {
         let why = "timers and state can be changed only by a handler that takes the state of its key; see `Stateful`";
-        if self.edits.is_empty() { Ok(()) } else { Err(Failure::fatal(why)) }
+        if self.edits.is_empty() { Ok(()) } else { Err(Failure::unstorable(why)) }
     }
 
     fn due_ms(&self, delay: Duration) -> u64 {

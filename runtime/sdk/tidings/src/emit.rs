@@ -70,11 +70,17 @@ impl Emitted {
         let id = event.chosen_id().map_or_else(|| EventId::generated(derived), EventId::chosen);
         let now_ms = context.publisher().wall_ms();
         let time_ms = later_ms.unwrap_or(now_ms);
-        let own = (E::TYPE, event.headers(), time_ms.saturating_sub(now_ms));
-        let headers = headers::of_emitted(own, cause, (context.group(), context.propagated()));
-        let push =
-            |headers: Vec<u8>| self.try_push(event, (id, time_ms, &headers), later_ms.is_some());
-        if let Err(reason) = headers.and_then(push) {
+        let delay_ms = time_ms.saturating_sub(now_ms);
+        let pushed =
+            EncodedEvent::of(event).map_err(|error| error.to_string()).and_then(|encoded| {
+                let new = encoded.event::<E>(&id, time_ms);
+                let service = (context.group(), context.propagated());
+                let headers = headers::of_emitted(&new, delay_ms, cause, service)?;
+                self.try_push::<E>(NewEvent { headers: &headers, ..new }, &id, later_ms.is_some())?;
+                encoded.put_back();
+                Ok(())
+            });
+        if let Err(reason) = pushed {
             self.problem.get_or_insert_with(|| format!("emitting {}: {reason}", E::TYPE));
         }
     }
@@ -111,18 +117,15 @@ impl Emitted {
 
     fn try_push<E: Event>(
         &mut self,
-        event: &E,
-        (id, time_ms, headers): (EventId, u64, &[u8]),
+        new: NewEvent<'_>,
+        id: &EventId,
         is_scheduled: bool,
     ) -> Result<(), String> {
-        let encoded = EncodedEvent::of(event).map_err(|error| error.to_string())?;
-        let new = NewEvent { headers, ..encoded.event::<E>(&id, time_ms) };
         new.check().map_err(|error| error.to_string())?;
         let spans = PublishSpans::start(|| E::TOPIC.to_owned(), &[new]);
         let new = spans.traced_one(&new);
         self.check_size(new.encoded_bytes())?;
         Self::builder::<E>(&mut self.sections, is_scheduled)?.push_with(&new, id.duplicate_check());
-        encoded.put_back();
         Ok(())
     }
 
@@ -177,7 +180,7 @@ impl Emitted {
         publisher: &Publisher,
     ) -> Result<Vec<OutboxRow>, Failure> {
         if let Some(problem) = &self.problem {
-            return Err(Failure::fatal(problem.as_str()));
+            return Err(Failure::unstorable(problem.as_str()));
         }
         let mut rows = Vec::new();
         for EmittedSection { first_type, other_types, is_scheduled, builder } in
@@ -223,7 +226,7 @@ impl Emitted {
         needs_room: bool,
     ) -> Result<Vec<Bytes>, Failure> {
         if let Some(problem) = self.problem {
-            return Err(Failure::fatal(problem));
+            return Err(Failure::unstorable(problem));
         }
         let mut sealed = Vec::with_capacity(self.sections.len());
         for section in self.sections {

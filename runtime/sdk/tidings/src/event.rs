@@ -4,6 +4,7 @@ use std::any::TypeId;
 use std::fmt::{self, Display};
 
 use serde::{Serialize, Serializer};
+use tidings_api::payload::is_tombstone;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::ID_BYTES;
 use tidings_types::layout::records;
@@ -36,7 +37,7 @@ use crate::codec::{DecodeError, EncodeError};
 ///
 /// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
 /// such as NaN: see [`Json::encode`](crate::codec::Json::encode). Debug builds and the feature
-/// `testkit` also refuse an event that its own type cannot decode. For example, serde writes a `u128`
+/// `testkit` also refuse an event that its own type cannot decode, or decodes as another value. For example, serde writes a `u128`
 /// or a map with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it. In a release
 /// build, such an event becomes a dead letter.
 ///
@@ -83,6 +84,12 @@ pub trait Event: Sized + Send + Sync + 'static {
     /// As [`decode`](Self::decode).
     fn upgrade(event_type: &str, _payload: &[u8]) -> Result<Self, DecodeError> {
         Err(DecodeError::new(format_args!("{} does not upgrade {event_type}", Self::TYPE)))
+    }
+
+    /// The value that a handler gets for a tombstone, which is an event without content that deletes its key at Kafka.
+    /// By default there is none, and tombstones are skipped. A handler of `Option<E>` gets `None`.
+    fn tombstone() -> Option<Self> {
+        None
     }
 
     /// The [JSON Schema](https://json-schema.org) of the content, as text. A derived type has one if it
@@ -201,9 +208,54 @@ pub fn decode_as<E: Event>(event_type: &str, payload: &[u8]) -> Result<E, Decode
 
 /// Decodes an event for the handler of `E`.
 pub(crate) fn decode_stored<E: Event>(event: &records::Event) -> Result<E, DecodeError> {
+    if is_tombstone(event.payload(), event.headers()) {
+        return E::tombstone().ok_or_else(|| DecodeError::new("the event is a tombstone"));
+    }
     match E::UPGRADES {
         Some(_) => decode_as(event.kind(), event.payload()),
         None => E::decode(event.payload()),
+    }
+}
+
+/// The argument of a handler that also wants the [tombstones](Event::tombstone) of a type. The deleted key is
+/// [`cx.key()`](crate::metadata::Metadata::key).
+#[diagnostic::do_not_recommend]
+impl<E: Event> Event for Option<E> {
+    const TOPIC: &'static str = E::TOPIC;
+    const TYPE: &'static str = E::TYPE;
+    const UPGRADES: Option<fn() -> EventType> = E::UPGRADES;
+
+    fn key(&self) -> impl Display {
+        self.as_ref().map(|event| event.key().to_string()).unwrap_or_default()
+    }
+
+    fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        let no_key = || EncodeError::new("`None` has no key; publish a tombstone as a `RawEvent`");
+        self.as_ref().ok_or_else(no_key)?.encode(target)
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
+        E::decode(payload).map(Some)
+    }
+
+    fn upgrade(event_type: &str, payload: &[u8]) -> Result<Self, DecodeError> {
+        E::upgrade(event_type, payload).map(Some)
+    }
+
+    fn tombstone() -> Option<Self> {
+        Some(None)
+    }
+
+    fn schema() -> Option<String> {
+        E::schema()
+    }
+
+    fn headers(&self) -> &[(String, String)] {
+        self.as_ref().map(E::headers).unwrap_or_default()
+    }
+
+    fn chosen_id(&self) -> Option<&str> {
+        self.as_ref()?.chosen_id()
     }
 }
 

@@ -70,6 +70,8 @@ pub(crate) enum FailureAction {
     WaitForRoom,
     Unavailable,
     Fatal,
+    /// tidings refuses the result of the handler. Unlike after `Fatal`, the plan may choose to pause the key.
+    Unstorable,
     Skip,
 }
 
@@ -94,6 +96,10 @@ impl Failure {
         Self { action: FailureAction::WaitForRoom, ..message.into() }
     }
 
+    pub(crate) fn unstorable(message: impl Into<String>) -> Self {
+        Self { action: FailureAction::Unstorable, ..Self::from(message.into()) }
+    }
+
     /// The event becomes a dead letter at once, because no retry can succeed.
     pub fn fatal<K>(reason: impl Reason<K>) -> Self {
         Self { action: FailureAction::Fatal, ..reason.into_failure() }
@@ -107,7 +113,7 @@ impl Failure {
 
     /// Whether the event becomes a dead letter at once.
     pub const fn is_fatal(&self) -> bool {
-        matches!(self.action, FailureAction::Fatal)
+        matches!(self.action, FailureAction::Fatal | FailureAction::Unstorable)
     }
 
     pub(crate) const fn action(&self) -> FailureAction {
@@ -189,6 +195,7 @@ impl fmt::Debug for Failure {
             FailureAction::WaitForRoom => write!(f, "wait for room: {self}"),
             FailureAction::Unavailable => write!(f, "unavailable: {self}"),
             FailureAction::Fatal => write!(f, "fatal: {self}"),
+            FailureAction::Unstorable => write!(f, "unstorable: {self}"),
             FailureAction::Skip => write!(f, "skip: {self}"),
         }
     }

@@ -332,6 +332,9 @@ impl<S> Plan<S> {
 
     /// The fate of an event after the last attempt of the preceding handler, and after its
     /// [`wait_limit`](Self::wait_limit). Default: it becomes a dead letter.
+    ///
+    /// The same fate comes at once for an event that cannot be decoded, and for an event whose handler leaves a
+    /// state, an emitted event or a reply that cannot be stored.
     #[must_use]
     pub fn on_max_attempts(self, on_max_attempts: OnMaxAttempts) -> Self {
         self.set_option("on_max_attempts", |policy| policy.on_max_attempts = on_max_attempts)

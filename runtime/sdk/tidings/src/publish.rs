@@ -25,7 +25,7 @@ use tidings_types::seam::millis;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
-use crate::codec::EncodeError;
+use crate::codec::{EncodeError, check_unchanged};
 use crate::event::{Event, EventId, EventType};
 
 mod ask;
@@ -438,6 +438,12 @@ const SPARE_BYTES_MAX: usize = 64 * 1024;
 /// most failures are a property of the type, which any test finds.
 const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
 
+fn check_read_back<E: Event>(payload: &[u8]) -> Result<(), EncodeError> {
+    let mut read_back = Vec::with_capacity(payload.len());
+    E::decode(payload).map_err(EncodeError::undecodable)?.encode(&mut read_back)?;
+    check_unchanged(payload, &read_back)
+}
+
 impl EncodedEvent {
     pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {
         // If another event of this thread is still being submitted, this returns new buffers.
@@ -448,7 +454,7 @@ impl EncodedEvent {
         let refused = |source| PublishError::Encode { event_type: E::TYPE, source };
         event.encode(&mut encoded.payload).map_err(refused)?;
         if IS_DECODING_CHECKED {
-            E::decode(&encoded.payload).map_err(EncodeError::undecodable).map_err(refused)?;
+            check_read_back::<E>(&encoded.payload).map_err(refused)?;
         }
         let pairs = event.headers().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         encoded.headers =

@@ -10,7 +10,7 @@ use tidings_types::offset::Offset;
 use crate::event::{Event, EventType};
 use crate::publish::{PublishError, Published, Publisher, WaitError};
 use crate::service::Service;
-use crate::state::{self, Stateful, UnreadableState};
+use crate::state::{Loaded, Stateful, UnreadableState};
 
 pub use tidings_node::handle::keyed_state::ReadStateError;
 pub use tidings_types::cell::ForeignKey;
@@ -151,8 +151,9 @@ impl Publisher {
         if let Some((Published { topic, offset, .. }, message)) = after.zip(found.dead_letter) {
             return Err(StateError::DeadLetter { group, topic, offset, message });
         }
-        let decoded =
-            found.state.map(|(version, json)| state::decode::<S>(version, json.as_bytes()));
+        let decoded = found.state.map(|(version, json)| {
+            Loaded::<S>::of_stored(version, json.as_bytes()).map(|loaded| loaded.state)
+        });
         decoded.transpose().map_err(|source| StateError::Unreadable { group, key, source })
     }
 }

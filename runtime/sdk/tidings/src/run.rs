@@ -88,9 +88,11 @@ pub(crate) fn reaction_fn<S: Send + 'static, E: Event>(
 ) -> Box<ReactionFn<S>> {
     Box::new(move |service, worker_context, events, (delivery, error)| {
         Box::pin(async move {
-            let event = match decode_stored::<E>(&delivery.event) {
-                Ok(event) => event,
-                Err(error) => return worker_context.undecodable(&delivery, &error),
+            let Ok(event) = decode_stored::<E>(&delivery.event) else {
+                let failed = Err(Failure::fatal("the event does not fit the type of the reaction"));
+                return worker_context
+                    .reaction(events, &delivery, Emitted::default(), failed)
+                    .await;
             };
             let mut cx = new_cx(worker_context, events, delivery, Emitted::for_dead_letter());
             #[cfg(feature = "postgres")]
@@ -165,7 +167,7 @@ async fn run_each<E: Event, S: Send + 'static>(
                 running.into_iter().for_each(|running| running.end(&result));
                 result
             }
-            Err(error) => worker_context.undecodable(&delivery, &error),
+            Err(error) => worker_context.undecodable(&delivery, &error, events),
         };
         delivery = events.finish(result)?;
         if !is_in_run(&delivery) {
@@ -201,8 +203,11 @@ async fn run_batch<E: Event, S: Send>(
                 results.push(None);
             }
             Err(error) => {
-                undecodable_keys.insert(delivery.event.key_hash);
-                results.push(Some(worker_context.undecodable(&delivery, &error)));
+                let result = worker_context.undecodable(&delivery, &error, events);
+                if !result.is_success() {
+                    undecodable_keys.insert(delivery.event.key_hash);
+                }
+                results.push(Some(result));
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::failure::{Failure, FailureAction, Handled};
 use crate::handler::StatefulHandler;
 use crate::metadata::Metadata;
 use crate::run::{Runner, new_cx, run_from};
-use crate::state::{self, Stateful, UnreadableState};
+use crate::state::{Loaded, Stateful, UnreadableState};
 use crate::worker_context::WorkerContext;
 
 /// Erases the event type of a handler.
@@ -63,7 +63,7 @@ async fn handle<S: Stateful, E: Event>(
 ) -> DeliveryResult {
     let event = match decode_stored::<E>(&delivery.event) {
         Ok(event) => event,
-        Err(error) => return worker_context.undecodable(&delivery, &error),
+        Err(error) => return worker_context.undecodable(&delivery, &error, events),
     };
     if delivery.event.key().is_empty() {
         let failure = Failure::fatal("the event has no key, and a stateful service needs one");
@@ -75,25 +75,24 @@ async fn handle<S: Stateful, E: Event>(
     if let Some(Err(skipped)) = is_timer.then(|| take_fired(&mut row, &delivery)) {
         return skipped;
     }
-    let stored = (!row.state.is_empty()).then(|| state::decode::<S>(row.version, &row.state));
-    let mut state = match stored.transpose() {
-        Ok(state) => state.unwrap_or_default(),
+    let mut loaded = match Loaded::<S>::of_row(&row) {
+        Ok(loaded) => loaded,
         Err(error) => return unreadable(worker_context, &delivery, &error),
     };
-    // A default need not be the same each time, so this very value is compared with the new state.
-    let default = row.state.is_empty().then(|| state::encode::<S>(&state, &[]).ok()).flatten();
     let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
     let running = worker_context.started(&cx.metadata.delivery, events);
     let call = worker_context.prepare_call(&cx.metadata, 1);
-    let handled = call.run(handler.call(service, &mut state, event, &mut cx)).await;
+    let handled = call.run(handler.call(service, &mut loaded.state, event, &mut cx)).await;
     if is_timer && handled.as_ref().is_err_and(|it| it.action() == FailureAction::Skip) {
         events.change_row(row.encode_compressed());
     }
     let changed = handled.and_then(|()| {
-        let readable: &[u8] = if row.version == S::VERSION { &row.state } else { &[] };
-        let json = (!cx.edits.deletes()).then(|| state::encode::<S>(&state, readable)).transpose();
-        let json = json.map_err(Failure::fatal)?.filter(|json| Some(json) != default.as_ref());
-        (row.version, row.state) = (S::VERSION, json.unwrap_or_default());
+        if cx.edits.deletes() {
+            row.state = Bytes::new();
+        } else if let Some(json) = loaded.encode_change().map_err(Failure::unstorable)? {
+            row.version = S::VERSION;
+            row.state = json;
+        }
         edit_timers(&mut row, &mut cx, worker_context)
     });
     let result = match changed {
@@ -108,13 +107,13 @@ async fn handle<S: Stateful, E: Event>(
 
 fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Handled {
     if cx.edits.sets_timer() && !worker_context.handles_timers {
-        return Err(Failure::fatal(
+        return Err(Failure::unstorable(
             "the handler has set a timer, but the plan has no handler that takes a `Timer`",
         ));
     }
     let Metadata { topic, delivery } = &cx.metadata;
     let token = || DerivedIds::new(cx.context.group(), topic, &delivery.event).timer_token();
-    std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::fatal)
+    std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::unstorable)
 }
 
 /// The result of a success that leaves this row in place of the row that it has seen.
@@ -127,7 +126,7 @@ async fn commit(
     let sections = emitted.seal(worker_context.context.publisher()).await?;
     let n_bytes = row.n_bytes() + emitted_bytes(&sections);
     if TRANSACTION_BYTES_MAX < n_bytes {
-        return Err(Failure::fatal(format!(
+        return Err(Failure::unstorable(format!(
             "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
         )));
     }

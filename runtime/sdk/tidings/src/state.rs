@@ -4,6 +4,8 @@
 //! stored event changes the state exactly once, whichever process is killed. Handlers and their external
 //! effects still run *at least* once.
 
+mod unknown_fields;
+
 use std::panic::catch_unwind;
 use std::time::{Duration, SystemTime};
 
@@ -11,13 +13,16 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
+use tidings_types::layout::row::Row;
 use tidings_types::limits::STATE_BYTES_MAX;
 use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
-use crate::codec::{DecodeError, EncodeError, Json};
+use crate::codec::tree::is_reordering;
+use crate::codec::{DecodeError, EncodeError, Json, check_unchanged, to_json};
 use crate::event::Event;
 use crate::failure::Failure;
+use crate::state::unknown_fields::UnknownFields;
 
 /// A service that keeps a state for each key. Each of its handlers has this signature:
 ///
@@ -65,8 +70,9 @@ use crate::failure::Failure;
 /// - **Saving.** A new key starts from `Default`. The state is stored if the handler returns `Ok` and has changed
 ///   it. After an error, a skip, a panic or a timeout, all changes of that call are discarded.
 /// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
-///   Otherwise the event becomes a dead letter, and the state stays as it was. The same happens if the type cannot
-///   decode the JSON that it has written.
+///   Otherwise the event becomes a dead letter or [pauses its key](crate::plan::Plan::on_max_attempts), and the state
+///   stays as it was. The same happens if the type decodes its own JSON as another value, or not at all. A field with
+///   `#[serde(skip)]` is no part of the state.
 /// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
 ///   [`Publisher::ask_state`](crate::publish::Publisher::ask_state).
@@ -82,8 +88,10 @@ pub trait Stateful: Sized + Send + 'static {
     /// The state of one key. It is stored as JSON, under the rules of [`Json::encode`].
     type State: Default + Serialize + DeserializeOwned + Send + 'static;
 
-    /// The version of [`Self::State`], which is stored with each state. Raise it whenever the type changes, also
-    /// when you add a field: an older process would otherwise drop that field during a deploy.
+    /// The version of [`Self::State`], which is stored with each state. Raise it when you rename, remove or
+    /// convert a field. A new field with a default needs no new version: an older process writes it back as it was,
+    /// so you can roll back. If a stored state has an unknown field that may have been renamed, or that is in a list,
+    /// its key waits.
     ///
     /// A process never handles an event whose key has a newer version. The event is retried, without using an
     /// attempt, until a newer process gets it.
@@ -91,7 +99,7 @@ pub trait Stateful: Sized + Send + 'static {
 
     /// Decodes the JSON of a state that has an older `version`. By default it is decoded as the current type,
     /// which is enough for new fields with `#[serde(default)]`, and fails if a field would be lost. The state is
-    /// stored with the new version after the next success of its key.
+    /// stored with the new version once a handler changes it, so a key that was only read survives a rollback.
     ///
     /// ```
     /// # use tidings::prelude::*;
@@ -121,7 +129,7 @@ pub trait Stateful: Sized + Send + 'static {
     /// using an attempt, until a deploy or `tidings state set` has repaired it.
     fn upgrade(version: u32, json: &[u8]) -> Result<Self::State, Failure> {
         let known = Self::VERSION;
-        decode_all_fields(json).map_err(|DecodeError { reason }| {
+        decode_all_fields(json).map_err(|reason| {
             Failure::retryable(format!(
                 "{reason}; give each new field `#[serde(default)]`, or convert a changed field in \
                  `Stateful::upgrade` from version {version} to {known}"
@@ -131,12 +139,11 @@ pub trait Stateful: Sized + Send + 'static {
 }
 
 /// Serde ignores unknown fields, so a renamed field would silently get its default.
-fn decode_all_fields<T: DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {
-    let (mut input, mut lost) = (serde_json::Deserializer::from_slice(json), None);
-    let decoded = serde_ignored::deserialize(&mut input, |field| lost = Some(field.to_string()));
-    match lost {
-        Some(field) => Err(DecodeError::new(format_args!("the field {field} would be lost"))),
-        None => decoded.map_err(DecodeError::new),
+fn decode_all_fields<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, String> {
+    let state = Json::decode(json).map_err(|error| error.reason)?;
+    match UnknownFields::find(json, &state)?.first() {
+        Some(field) => Err(format!("the field {field} would be lost")),
+        None => Ok(state),
     }
 }
 
@@ -152,7 +159,7 @@ pub enum UnreadableState {
         /// The [`Stateful::VERSION`] of this process.
         known: u32,
     },
-    /// Its JSON does not fit the type, or [`Stateful::upgrade`] has failed.
+    /// Its JSON does not fit the type, a field of it would be lost, or [`Stateful::upgrade`] has failed.
     #[error("the state has version {version} and cannot be decoded: {reason}")]
     Undecodable {
         /// The version of the stored state.
@@ -162,35 +169,79 @@ pub enum UnreadableState {
     },
 }
 
-/// Decodes a stored state.
-pub(crate) fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State, UnreadableState> {
-    if S::VERSION < version {
-        return Err(UnreadableState::Newer { stored: version, known: S::VERSION });
-    }
-    let decoded = match version < S::VERSION {
-        true => catch_unwind(|| S::upgrade(version, json).map_err(|failure| failure.to_string()))
-            .unwrap_or_else(|_| Err("`Stateful::upgrade` has panicked".to_owned())),
-        false => Json::decode(json).map_err(|DecodeError { reason }| reason),
-    };
-    decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
+/// The state of a key for one handler call.
+pub(crate) struct Loaded<S: Stateful> {
+    pub(crate) state: S::State,
+    /// The JSON that need not be stored, because the next call would get the same value anyway.
+    unchanged: Option<Vec<u8>>,
+    unknown: UnknownFields,
 }
 
-/// Encodes a state. Unless the result equals `readable`, it is decoded again, because a state that its writer
-/// cannot read would block its key. The error is the text for a dead letter.
-pub(crate) fn encode<S: Stateful>(state: &S::State, readable: &[u8]) -> Result<Bytes, String> {
-    let mut json = Vec::new();
-    let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
-    Json::encode(state, &mut json).map_err(refused)?;
-    if STATE_BYTES_MAX < json.len() {
-        return Err(format!(
-            "the new state has {} bytes; the limit is {STATE_BYTES_MAX}",
-            json.len()
-        ));
+impl<S: Stateful> Loaded<S> {
+    /// The state in a row, or the default if the row has none.
+    pub(crate) fn of_row(row: &Row) -> Result<Self, UnreadableState> {
+        if !row.state.is_empty() {
+            return Self::of_stored(row.version, &row.state);
+        }
+        let state = S::State::default();
+        // A default need not be the same each time, so this very value is compared with the new state.
+        let unchanged = to_json(&state).ok();
+        Ok(Self { state, unchanged, unknown: UnknownFields::default() })
     }
-    if json != readable {
-        Json::decode::<S::State>(&json).map_err(EncodeError::undecodable).map_err(refused)?;
+
+    /// Decodes a stored state.
+    pub(crate) fn of_stored(version: u32, stored: &[u8]) -> Result<Self, UnreadableState> {
+        let state = decode::<S>(version, stored)?;
+        let mut unchanged = to_json(&state).ok();
+        let mut unknown = UnknownFields::default();
+        // The two texts differ only if another version or an operator has written the state.
+        if let Some(json) = unchanged.as_deref().filter(|json| !is_reordering(json, stored)) {
+            if version == S::VERSION {
+                unknown = UnknownFields::find_keepable(stored, &state)
+                    .map_err(|reason| UnreadableState::Undecodable { version, reason })?;
+            }
+            // A default or an upgrade may make up a value, such as an id, which the next call must see too.
+            let again = to_json(&decode::<S>(version, stored)?).unwrap_or_default();
+            if !is_reordering(json, &again) {
+                unchanged = None;
+            }
+        }
+        Ok(Self { state, unchanged, unknown })
     }
-    Ok(json.into())
+
+    /// The JSON to store, or `None` if the handler has not changed the state. The error says why it cannot be stored.
+    pub(crate) fn encode_change(self) -> Result<Option<Bytes>, String> {
+        let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
+        let mut json = Vec::new();
+        Json::encode(&self.state, &mut json).map_err(refused)?;
+        if self.unchanged.as_ref() == Some(&json) {
+            return Ok(None);
+        }
+        let stored = if self.unknown.is_empty() { None } else { Some(self.unknown.add_to(&json)?) };
+        let n_bytes = stored.as_ref().unwrap_or(&json).len();
+        if n_bytes > STATE_BYTES_MAX {
+            return Err(format!(
+                "the new state has {n_bytes} bytes; the limit is {STATE_BYTES_MAX}"
+            ));
+        }
+        let read_back: S::State = Json::decode(stored.as_ref().unwrap_or(&json))
+            .map_err(|error| refused(EncodeError::undecodable(error)))?;
+        to_json(&read_back).and_then(|again| check_unchanged(&json, &again)).map_err(refused)?;
+        Ok(Some(stored.unwrap_or(json).into()))
+    }
+}
+
+fn decode<S: Stateful>(version: u32, json: &[u8]) -> Result<S::State, UnreadableState> {
+    if version > S::VERSION {
+        return Err(UnreadableState::Newer { stored: version, known: S::VERSION });
+    }
+    let decoded = if version < S::VERSION {
+        catch_unwind(|| S::upgrade(version, json).map_err(|failure| failure.to_string()))
+            .unwrap_or_else(|_| Err("`Stateful::upgrade` has panicked".to_owned()))
+    } else {
+        Json::decode(json).map_err(|DecodeError { reason }| reason)
+    };
+    decoded.map_err(|reason| UnreadableState::Undecodable { version, reason })
 }
 
 /// The event of a timer that is due. A stateful service that [sets timers](crate::cx::Cx::set_timer) has one

@@ -148,6 +148,7 @@ impl WorkerContext {
         let message = failure.to_string();
         let result = match failure.action() {
             FailureAction::Fatal => events.fatal(delivery, message),
+            FailureAction::Unstorable => events.unstorable(delivery, message),
             FailureAction::Retry => events.failed(delivery, FailureClass::Error, message),
             FailureAction::RetryIn(after) => events.retry_in(delivery, after, message),
             FailureAction::WaitForRoom => WorkerEvents::wait_for_room(delivery, message),
@@ -196,13 +197,18 @@ impl WorkerContext {
         DeliveryResult::Reacted(Vec::new())
     }
 
-    /// The error text may quote the payload, so it is in the dead letter and not in the log.
-    pub(crate) fn undecodable(&self, delivery: &Delivery, error: &DecodeError) -> DeliveryResult {
-        let result = undecodable(error.to_string());
+    /// The error text may quote the payload, so it stays out of the log lines.
+    pub(crate) fn undecodable(
+        &self,
+        delivery: &Delivery,
+        error: &DecodeError,
+        events: &WorkerEvents,
+    ) -> DeliveryResult {
+        let result = events.undecodable(delivery, error.to_string());
         self.log(
             delivery,
             &result,
-            Some("content cannot be decoded; see the dead letter for the reason"),
+            Some("content cannot be decoded; see `tidings event` for the reason"),
         );
         result
     }
@@ -210,7 +216,8 @@ impl WorkerContext {
     /// Result for an event whose type has a handler only for another version.
     pub(crate) fn unknown_version(&self, delivery: &Delivery, known: &str) -> DeliveryResult {
         let event_type = delivery.event.kind();
-        let result = undecodable(format!("version {event_type} is unknown; {known} is handled"));
+        let message = format!("version {event_type} is unknown; {known} is handled");
+        let result = DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message };
         self.log(delivery, &result, None);
         result
     }
@@ -316,8 +323,4 @@ impl PreparedCall<'_> {
             None => self.spans.around(handler).await,
         }
     }
-}
-
-const fn undecodable(message: String) -> DeliveryResult {
-    DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }
 }

@@ -120,6 +120,8 @@ pub enum Outcome {
     Unavailable(String),
     DeadLetter(String),
     Undecodable(String),
+    /// The state, an emitted event or the reply can never be stored.
+    Unstorable(String),
     UnreadableState(String),
     /// The event was not started, and is delivered again without a failed attempt.
     Release,

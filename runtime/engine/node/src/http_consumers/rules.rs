@@ -84,7 +84,7 @@ impl Rules<'_> {
             Outcome::Ack(ack) => match self.new_row(delivery, ack) {
                 Ok((emitted, row)) if emitted.is_empty() => return (DeliveryResult::Done, row),
                 Ok((emitted, row)) => return (DeliveryResult::DoneEmitting(emitted), row),
-                Err(error) => policy().fatal(delivery, error),
+                Err(error) => policy().unstorable(delivery, error),
             },
             Outcome::Skip(reason) => {
                 // A timer ends with its event.
@@ -97,16 +97,15 @@ impl Rules<'_> {
             Outcome::WaitForRoom(error) => WorkerEvents::wait_for_room(delivery, error),
             Outcome::Unavailable(error) => WorkerEvents::unavailable(delivery, error),
             Outcome::DeadLetter(error) => policy().fatal(delivery, error),
-            Outcome::Undecodable(message) => {
-                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }
-            }
+            Outcome::Undecodable(error) => policy().undecodable(delivery, error),
+            Outcome::Unstorable(error) => policy().unstorable(delivery, error),
             Outcome::UnreadableState(error) => unreadable_state(delivery, &error),
             Outcome::Release => DeliveryResult::NotStarted,
         };
         (result, None)
     }
 
-    /// The emitted events of a success, and its row if that has changed. The error is the text for a dead letter.
+    /// The emitted events of a success, and its row if that has changed. The error says why they cannot be stored.
     fn new_row(self, delivery: &Delivery, ack: Ack) -> Result<(Vec<Bytes>, Option<Bytes>), String> {
         let (Ack { emitted, state, edits }, Consumer { group, plan, .. }) = (ack, self.consumer);
         let Some(version) = plan.state_version.filter(|_| delivery.row.is_some()) else {

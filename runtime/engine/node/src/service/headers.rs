@@ -1,11 +1,14 @@
 //! The headers of a delivered event, and the headers that an emitted event inherits from it.
 
 use tidings_core::worker_batches::Delivery;
+use tidings_types::event::NewEvent;
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
 use tidings_types::rounds::{self, ROUNDS};
 
 /// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
 const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
+/// These say which bytes the key has at Kafka, so an emitted event inherits them together with the key.
+const OF_KEY: [&str; 2] = ["kafka-key-encoding", "kafka-key"];
 /// tidings sets these on emitted events, so authors can neither set nor propagate them.
 const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
 /// An event with this delay repeats on purpose, like a timer, so its rounds are not counted.
@@ -25,32 +28,38 @@ pub fn is_reserved(name: &str) -> bool {
     RESERVED.iter().any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
-/// Encodes the headers of an event of the type `kind` that is emitted with a delay: its cause, its source, its
-/// rounds, its `own` headers, and the propagated headers of its cause that it does not have itself.
+/// Encodes the headers of an event that is emitted with a delay: its cause, its source, its rounds, its own headers,
+/// and the propagated headers of its cause that it does not have itself.
 ///
 /// # Errors
 /// If one of its own headers is reserved.
 pub fn of_emitted(
-    (kind, own, delay_ms): (&str, &[(String, String)], u64),
+    event: &NewEvent<'_>,
+    delay_ms: u64,
     cause: &Delivery,
     (group, propagated): (&str, &[&str]),
 ) -> Result<Vec<u8>, String> {
+    let own = headers::parse(event.headers).unwrap_or_default();
     let mut encoded = Vec::new();
     headers::put(&mut encoded, CAUSE, cause.event.id());
     headers::put(&mut encoded, SOURCE, group);
     if delay_ms < INTENDED_DELAY_MS && cause.event.header(CAUSE).is_some() {
         let before = cause.event.header(ROUNDS).unwrap_or_default();
-        headers::put(&mut encoded, ROUNDS, &rounds::after_step(before, group, kind));
+        headers::put(&mut encoded, ROUNDS, &rounds::after_step(before, group, event.kind));
     }
-    for (name, value) in own {
+    for &(name, value) in &own {
         if is_reserved(name) {
             return Err(format!("the header {name} is set by tidings"));
         }
         headers::put(&mut encoded, name, value);
     }
+    let inherits_key = !event.key.is_empty()
+        && event.key == cause.event.key()
+        && !own.iter().any(|(name, _)| OF_KEY.contains(name));
     for (name, value) in all(cause) {
         let is_it = |other: &str| other.eq_ignore_ascii_case(name);
-        let is_propagated = ALWAYS_PROPAGATED.iter().chain(propagated).any(|other| is_it(other));
+        let is_propagated = ALWAYS_PROPAGATED.iter().chain(propagated).any(|other| is_it(other))
+            || (inherits_key && OF_KEY.contains(&name));
         if is_propagated && !own.iter().any(|(other, _)| is_it(other)) {
             headers::put(&mut encoded, name, value);
         }

@@ -44,6 +44,9 @@ pub enum OnMaxAttempts {
     /// The key is paused: the event and all later events with the same key are blocked until an
     /// operator retries it. Choose this if order matters more than progress.
     ///
+    /// That also happens at once if the event cannot be decoded, or if the state, an emitted event or the reply of its
+    /// handler cannot be stored. Only a fatal error of the handler itself makes a dead letter.
+    ///
     /// Other keys are not affected until 1,000,000 events of the group wait; then the group reads no
     /// further events.
     PauseKey,

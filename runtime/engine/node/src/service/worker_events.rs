@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tidings_api::payload::is_tombstone;
 use tidings_core::retry::{RetryDecision, decide};
 use tidings_core::worker_batches::{Delivery, DeliveryResult, WorkerBatches};
 use tidings_types::event::ID_BYTES;
@@ -108,7 +109,7 @@ impl WorkerParts {
         }
     }
 
-    /// Result after the last attempt or the wait limit: a dead letter or a paused key.
+    /// Result of an event that gets no further attempt: a dead letter or a paused key.
     fn stop_retrying(
         &self,
         delivery: &Delivery,
@@ -329,6 +330,29 @@ impl WorkerEvents {
     /// Result of a fatal error: the event becomes a dead letter.
     pub fn fatal(&self, delivery: &Delivery, message: String) -> DeliveryResult {
         self.parts.give_up(delivery, (DeadReason::Fatal, FailureClass::Error), message)
+    }
+
+    /// Result of a handler whose state, emitted events or reply cannot be stored. A retry would not help, and the
+    /// author has not chosen a dead letter, so the policy decides between a dead letter and a paused key.
+    pub fn unstorable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
+        self.parts.stop_retrying(delivery, (DeadReason::Fatal, FailureClass::Error), message)
+    }
+
+    /// Result of an event that does not fit the type of its handler: a dead letter or a paused key, as the policy
+    /// says. A tombstone is skipped, because it has nothing to decode.
+    pub fn undecodable(&self, delivery: &Delivery, message: String) -> DeliveryResult {
+        if is_tombstone(delivery.event.payload(), delivery.event.headers()) {
+            let reason = "the event is a tombstone, and its handler takes none".to_owned();
+            return DeliveryResult::Skipped { reason };
+        }
+        match self.parts.policy_of(delivery).on_max_attempts {
+            OnMaxAttempts::DeadLetter => {
+                DeliveryResult::DeadLetter { reason: DeadReason::Undecodable, message }
+            }
+            OnMaxAttempts::PauseKey => {
+                DeliveryResult::Retry { after: Duration::MAX, class: FailureClass::Error, message }
+            }
+        }
     }
 
     /// The timeout of the event's handler.

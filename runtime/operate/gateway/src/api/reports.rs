@@ -21,7 +21,8 @@ use crate::api::{Api, ApiResult, Call, ok};
 use crate::caller::Caller;
 use crate::consumer::{check_mistakes, within, wrong};
 use crate::emit::Emitted;
-use crate::limits::{COMMAND_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
+use crate::error_codes;
+use crate::limits::{REPORT_BYTES_MAX, REPORT_EMITTED_BYTES_MAX, RETRY_DELAY_MS};
 use crate::problem::Problem;
 
 /// An outcome with its event, which has this index in its lease.
@@ -34,7 +35,7 @@ struct Checked<'a> {
 
 pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseStateInfo> {
     let (id, caller): (LeaseId, _) = (call.path.lease.parse()?, call.request.caller());
-    let (report, _memory) = api.hold_json(call.request, COMMAND_BYTES_MAX).await?;
+    let (report, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
     let checking = Box::pin(check_report(report, (&api, &caller), &lease));
     let checked = caller.within_time_limit(api.handle(), checking).await??;
@@ -56,6 +57,7 @@ pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseState
                     Err(problem) => Outcome::WaitForRoom(refuse(problem)),
                 }
             }
+            Err(problem) if is_unstorable(&problem) => Outcome::Unstorable(refuse(problem)),
             Err(problem) => Outcome::Retry(refuse(problem)),
         };
         outcomes.push(EventOutcome { idx, outcome, duration });
@@ -102,6 +104,12 @@ async fn check_report<'a>(
 /// After other problems, the same report can succeed.
 fn is_fault_of_handler(problem: &Problem) -> bool {
     problem.status().is_client_error() && !matches!(problem.status().as_u16(), 401 | 429)
+}
+
+/// Whether the ack breaks a fixed limit or rule. A permission or a schema may change before the next attempt.
+fn is_unstorable(problem: &Problem) -> bool {
+    [error_codes::BAD_EVENT, error_codes::BATCH_TOO_LARGE, error_codes::BODY_TOO_LARGE]
+        .contains(&problem.code())
 }
 
 /// Checks one outcome, and encodes its reply and its emitted events.
@@ -176,6 +184,7 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::Timeout, _) => Outcome::Timeout(error()),
         (OutcomeKind::DeadLetter, _) => Outcome::DeadLetter(error()),
         (OutcomeKind::Undecodable, _) => Outcome::Undecodable(error()),
+        (OutcomeKind::Unstorable, _) => Outcome::Unstorable(error()),
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
         (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
         (OutcomeKind::Release, _) => Outcome::Release,

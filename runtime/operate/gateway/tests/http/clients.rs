@@ -156,8 +156,7 @@ fn a_run_keeps_the_order_and_the_state_of_a_key_whatever_its_client_reports() {
     let lease = client.lease();
     assert_eq!(column(&lease, "state"), json!([{"version": 1}, null, null]));
     let set = |state: u64| json!({"outcome": "ack", "state": state});
-    let forbidden =
-        json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "type": "a b", "data": 1}]});
+    let forbidden = json!({"outcome": "ack", "state": 2, "emit": [{"topic": "a", "type": "a"}]});
     assert_eq!(client.report(&lease, [(2, set(3))])["open"], 2);
     let answer = client.report(&lease, [(2, set(3)), (1, forbidden), (0, set(1))]);
     assert_eq!([&answer["open"], &answer["refused"][0]["offset"]], [0, 13]);

@@ -176,6 +176,7 @@ fn bodies_are_bounded() {
     stream.write_all(head("content-length: 1073741824").as_bytes()).unwrap();
     let answer = Answer::read(&mut stream);
     assert_eq!((answer.status, &*answer.code()), (413, "T0205"));
+    assert!(answer.text().contains("may take 1048576 bytes"), "{}", answer.text());
 
     // The length is not declared, and the client sends the whole body before it reads the response.
     let mut stream = served.connect();

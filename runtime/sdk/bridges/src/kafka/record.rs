@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use tidings_api::payload::TOMBSTONE;
 use tidings_cloudevents::{Binding, Header};
 
 use crate::message::Message;
@@ -15,8 +16,6 @@ use crate::message::Message;
 /// Says how the text of a key that is not text was made: `hex`.
 const KEY_ENCODING: &str = "kafka-key-encoding";
 const HEX: &str = "hex";
-/// The record has no payload: in a compacted topic, it deletes its key.
-const TOMBSTONE: &str = "kafka-tombstone";
 /// The timestamp of the record, in milliseconds since 1970.
 const TIMESTAMP: &str = "kafka-timestamp";
 /// For each header that is not only text, the types of its values as JSON: `{"count":["base64"]}`.

@@ -10,12 +10,15 @@ use std::fmt::Display;
 use serde::ser::{self, Error, Serialize, Serializer};
 use tidings_api::json::DEPTH_MAX;
 
-/// Counts the places where `Some` holds a value that is written as `null`, as `None` is.
+/// The places where a `null` hides something.
 #[derive(Debug, Default)]
-pub(super) struct NullsInSome {
+pub(super) struct Nulls {
+    /// Counts the places where `Some` holds a value that is written as `null`, as `None` is.
     pub(super) count: Cell<usize>,
     /// The field of the last one.
     pub(super) field: Cell<&'static str>,
+    /// Whether a skipped field is written as `null`, which shows that the type has it.
+    pub(super) fills_skipped: bool,
 }
 
 /// A value, a serializer or one of its parts, at a place in the event.
@@ -26,7 +29,7 @@ pub(super) struct Checked<'a, T> {
 
 impl<'a, T> Checked<'a, &'a T> {
     /// Serializes as `value` does, or fails with the reason why JSON cannot carry it.
-    pub(super) const fn new(value: &'a T, nulls: &'a NullsInSome) -> Self {
+    pub(super) const fn new(value: &'a T, nulls: &'a Nulls) -> Self {
         Self { inner: value, place: Place { depth: 0, field: "", is_in_some: false, nulls } }
     }
 }
@@ -44,7 +47,7 @@ struct Place<'a> {
     field: &'static str,
     /// Whether it is directly inside a `Some`.
     is_in_some: bool,
-    nulls: &'a NullsInSome,
+    nulls: &'a Nulls,
 }
 
 impl<'a> Place<'a> {
@@ -243,6 +246,13 @@ macro_rules! check_fields {
                 value: &T,
             ) -> Result<(), S::Error> {
                 self.inner.serialize_field(field, &Place { field, ..self.place }.with(value))
+            }
+
+            fn skip_field(&mut self, field: Name) -> Result<(), S::Error> {
+                if self.place.nulls.fills_skipped {
+                    return self.inner.serialize_field(field, &());
+                }
+                Ok(())
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,6 @@
 //! A typed event arrives as it was sent, or its publisher learns that it cannot be sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::SystemTime;
 
 use serde::Deserializer;
@@ -126,6 +126,28 @@ async fn event_that_its_own_type_cannot_decode_is_refused() {
     assert_refused(sent(counted).await, "its own type cannot decode it");
     assert_refused(sent(Tagged::Large { amount: 1 }).await, "its own type cannot decode it");
     assert_eq!(sent((u128::MAX, i128::MIN)).await, Ok((u128::MAX, i128::MIN)));
+}
+
+/// Each of these types decodes its own JSON, but loses a value in it.
+#[tokio::test(start_paused = true)]
+async fn event_that_its_own_type_decodes_as_another_value_is_refused() {
+    #[derive(Serialize, Deserialize, Debug)]
+    struct Renamed {
+        #[serde(default, rename(serialize = "totalCents"))]
+        cents: u64,
+    }
+    #[derive(Serialize, Deserialize, Debug)]
+    #[serde(untagged)]
+    enum Payment {
+        Cash { cents: u64 },
+        Card { cents: u64, card: u64 },
+    }
+    assert_refused(sent(vec![Renamed { cents: 500 }]).await, "field `value[0].totalCents`");
+    assert_refused(sent(Payment::Card { cents: 5, card: 7 }).await, "field `value.card`");
+    assert!(sent(Payment::Cash { cents: 5 }).await.is_ok());
+    // The decoded copy has another order.
+    let unordered: HashMap<u32, HashSet<u32>> = (0..50).map(|n| (n, (0..n).collect())).collect();
+    assert_eq!(sent(unordered.clone()).await, Ok(unordered));
 }
 
 const INFINITE: Reading<Option<f64>> = Reading { value: Some(f64::INFINITY) };

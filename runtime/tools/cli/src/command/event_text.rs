@@ -15,6 +15,7 @@ pub(crate) fn event(topic: &str, event: &EventInfo) -> String {
 pub(crate) fn content(event: &EventInfo) -> String {
     match (&event.data, &event.data_base64) {
         (Some(data), _) => data.get().to_owned(),
+        (None, Some(_)) if event.is_tombstone() => "(tombstone)".to_owned(),
         (None, Some(encoded)) => format!("base64:{encoded}"),
         (None, None) => "null".to_owned(),
     }

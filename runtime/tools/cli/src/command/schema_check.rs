@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use serde::Serialize;
 use serde_json::Value;
 use tidings::api::routes::{ListSchemas, ReadEvents, ShowTopic};
@@ -187,13 +189,13 @@ impl Subject<'_> {
     /// `events` is `None` if another broker stores them.
     fn try_events(&mut self, reader: &Schema, events: Option<&[EventInfo]>) {
         let Some(events) = events else { return };
-        let mut failures = events.iter().filter_map(|event| {
-            let payload = match (&event.data, &event.data_base64) {
-                (Some(data), _) => data.get(),
-                (None, None) => "null",
-                (None, Some(_)) => "",
+        let mut failures = events.iter().filter(|it| !it.is_tombstone()).filter_map(|event| {
+            // A typed handler also decodes JSON that has another content type.
+            let payload = match &event.data_base64 {
+                Some(encoded) => BASE64_STANDARD.decode(encoded).unwrap_or_default(),
+                None => event.data.as_ref().map_or("null", |data| data.get()).into(),
             };
-            Some((event.offset, reader.errors(payload.as_bytes()).into_iter().next()?))
+            Some((event.offset, reader.errors(&payload).into_iter().next()?))
         });
         let answer = failures.next().map_or(Compatibility::Compatible, |(offset, error)| {
             let n_failures = count(1 + failures.count() as u64);

@@ -1,5 +1,7 @@
 //! Versions of a state's type, alone and during a deploy.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use tidings::codec::Json;
 use tidings::prelude::*;
 use tidings::state::UnreadableState;
@@ -173,4 +175,65 @@ fn default_upgrade_adds_fields_and_loses_none() {
     assert_eq!(Renamed::upgrade(1, br#"{"cents":7}"#).unwrap().cents, 7);
     let error = Renamed::upgrade(1, br#"{"total":7}"#).unwrap_err().to_string();
     assert!(error.contains("the field total would be lost"), "{error}");
+}
+
+/// serde buffers the content of a tagged enum, which hides its ignored fields from a wrapper of the deserializer.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "phase")]
+enum Parcel {
+    #[default]
+    New,
+    Booked {
+        #[serde(default, alias = "weight")]
+        grams: u64,
+        #[serde(default = "new_label")]
+        label: u64,
+    },
+}
+
+fn new_label() -> u64 {
+    static N_LABELS: AtomicU64 = AtomicU64::new(0);
+    N_LABELS.fetch_add(1, Ordering::Relaxed)
+}
+
+struct Parcels;
+
+impl Service for Parcels {
+    const GROUP: &'static str = Accounts::GROUP;
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::read)
+    }
+}
+
+impl Stateful for Parcels {
+    type State = Parcel;
+}
+
+impl Parcels {
+    async fn read(&mut self, _: &mut Parcel, _: Told, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn alias_keeps_a_renamed_field_and_nothing_else_does() {
+    let node = TestNode::start(|| Parcels).await;
+    node.ask_state::<Parcels>(told("new", [])).await;
+    edit(&node, "aliased", Some((1, r#"{"phase":"Booked","weight":7,"label":1}"#))).await;
+    edit(&node, "renamed", Some((1, r#"{"phase":"Booked","mass":7,"label":1}"#))).await;
+    let aliased = node.ask_state::<Parcels>(told("aliased", [])).await;
+    assert_eq!(aliased, Some(Parcel::Booked { grams: 7, label: 1 }));
+    let error = node.publisher().state::<Parcels>("renamed").await.unwrap_err().to_string();
+    assert!(error.contains("the field mass would be lost, and grams is missing"), "{error}");
+}
+
+/// The handler only reads, but it may have given the label to somebody.
+#[tokio::test(start_paused = true)]
+async fn default_that_is_made_up_is_stored() {
+    let node = TestNode::start(|| Parcels).await;
+    node.ask_state::<Parcels>(told("new", [])).await;
+    edit(&node, "ann", Some((1, r#"{"phase":"Booked","grams":7}"#))).await;
+    let first = node.ask_state::<Parcels>(told("ann", [])).await;
+    assert_eq!(node.state::<Parcels>("ann").await, first);
 }

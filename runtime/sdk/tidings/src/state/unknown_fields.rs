@@ -1,0 +1,114 @@
+//! The fields of a stored state that its type does not read. serde ignores them, so the next change would lose them.
+//!
+//! Such a field has either been renamed, or a later release has added it. If the stored state also lacks a field of
+//! the type, it may have been renamed, and no handler must see the default in its place. Otherwise the field is
+//! written back as it was, which lets an older release run beside a newer one, or after it.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::codec::tree::{Path, Tree};
+use crate::codec::{EncodeError, to_json, to_json_with_skipped};
+
+/// A text that no state has.
+const PROBE: &str = "tidings probes this field";
+
+/// The unknown fields of one state, with their values.
+#[derive(Debug, Default)]
+pub(super) struct UnknownFields(Vec<(Path, Tree)>);
+
+impl UnknownFields {
+    /// Finds the fields of `stored` that were ignored when it was decoded as `state`.
+    pub(super) fn find<T: Serialize + DeserializeOwned>(
+        stored: &[u8],
+        state: &T,
+    ) -> Result<Self, String> {
+        let mut stored = Tree::parse(stored)?;
+        let known = Tree::parse(&to_json(state).map_err(|error| error.reason)?)?;
+        let mut by_name: BTreeMap<String, Vec<Path>> = BTreeMap::new();
+        for path in stored.fields_not_in(&known) {
+            by_name.entry(path.name().to_owned()).or_default().push(path);
+        }
+        let mut unknown = Vec::new();
+        for paths in by_name.into_values() {
+            if !are_read::<T>(stored.clone(), &paths)? {
+                let with_value = |path| stored.get_mut(&path).cloned().map(|value| (path, value));
+                unknown.extend(paths.into_iter().filter_map(with_value));
+            }
+        }
+        Ok(Self(unknown))
+    }
+
+    /// As [`UnknownFields::find`], but fails unless a handler may run and the fields can be written back.
+    pub(super) fn find_keepable<T: Serialize + DeserializeOwned>(
+        stored: &[u8],
+        state: &T,
+    ) -> Result<Self, String> {
+        let mut unknown = Self::find(stored, state)?;
+        if unknown.is_empty() {
+            return Ok(unknown);
+        }
+        unknown.check_not_renamed(&Tree::parse(stored)?, state)?;
+        // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.
+        unknown.0.retain(|(path, value)| !(path.is_in_list() && value.is_null()));
+        match unknown.0.iter().find(|(path, _)| path.is_in_list()) {
+            Some((path, _)) => Err(format!(
+                "the field {path} would be lost, because this version does not know it and it is in a list"
+            )),
+            None => Ok(unknown),
+        }
+    }
+
+    fn check_not_renamed(&self, stored: &Tree, state: &impl Serialize) -> Result<(), String> {
+        let missing_in = |json: Result<Vec<u8>, EncodeError>| {
+            Tree::parse(&json.map_err(|error| error.reason)?).map(|it| it.fields_not_in(stored))
+        };
+        let defaulted = missing_in(to_json(state))?;
+        // A skipped field is often absent, so it counts only in the object of an unknown field.
+        let skipped = missing_in(to_json_with_skipped(state))?;
+        for (old, _) in &self.0 {
+            if let Some(new) = skipped.iter().find(|it| it.is_beside(old)).or(defaulted.first()) {
+                return Err(format!(
+                    "the field {old} would be lost, and {new} is missing; to rename a field, raise \
+                     `Stateful::VERSION` and convert it in `Stateful::upgrade`"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn first(&self) -> Option<&Path> {
+        self.0.first().map(|(path, _)| path)
+    }
+
+    /// Adds the fields to the JSON of a new state. A field ends with its object.
+    pub(super) fn add_to(self, json: &[u8]) -> Result<Vec<u8>, String> {
+        let mut state = Tree::parse(json)?;
+        for (path, value) in self.0 {
+            state.add(&path, value);
+        }
+        Ok(state.to_json())
+    }
+}
+
+/// Whether the type reads fields that it does not write, as it does with an alias. It then refuses or repeats a
+/// strange value in them. Unlike a wrapper of the deserializer, a trial also sees into flattened and tagged types.
+fn are_read<T: Serialize + DeserializeOwned>(
+    mut stored: Tree,
+    paths: &[Path],
+) -> Result<bool, String> {
+    let probe = Tree::parse(format!(r#"[["{PROBE}"]]"#).as_bytes())?;
+    for path in paths {
+        if let Some(value) = stored.get_mut(path) {
+            value.clone_from(&probe);
+        }
+    }
+    let Ok(state) = serde_json::from_slice::<T>(&stored.to_json()) else { return Ok(true) };
+    Ok(serde_json::to_string(&state).map_or(true, |json| json.contains(PROBE)))
+}
