@@ -112,6 +112,7 @@ async def test_a_new_version_upgrades_state_and_keeps_timers(tidings_node: Start
     @new.timer()
     async def close(timer: tidings.Timer, cx: Cx) -> None:
         assert abs(cx.now() - timer.due) < timedelta(minutes=1)
+        cx.state.cents += 1
         cx.expire_in(timedelta(days=2))
 
     node = await tidings_node(old)
@@ -121,7 +122,7 @@ async def test_a_new_version_upgrades_state_and_keeps_timers(tidings_node: Start
     with pytest.raises(tidings.DeadLettered, match="state cannot be encoded: cents"):
         await node.ask(new, Add())
     await node.advance(days=2)
-    assert await node.state("accounts", "a") == {"cents": 100 * 2**70}
+    assert await node.state("accounts", "a") == {"cents": 100 * 2**70 + 1}
     with pytest.raises(tidings.UnreadableState, match="version 2"):
         await node.state(old, "a")
     await node.advance(days=2)

@@ -128,6 +128,21 @@ async def test_through_pgbouncer_a_repeat_changes_nothing_and_two_sources_may_sh
     }
 
 
+async def test_the_outbox_keeps_the_bytes_of_a_payload_and_of_its_key(
+    server: Server, sources: Sources, tidings_node: StartNode
+) -> None:
+    async def copy(job: Job, cx: tidings.Cx) -> None:
+        for key in (cx.key, "other"):
+            cx.emit(tidings.RawEvent("copies", "copy.v1", b"\x00\xff", key))
+
+    node = await tidings_node(services_of(sources, copy)[0], outbox=server.url)
+    await node.publish(Job(key="002a"), headers={"kafka-key-encoding": "hex"})
+    await node.wait_until_settled()
+    events = (await operate(node, "GET", "/v1/topics/copies/events"))["events"]
+    assert [event["data_base64"] for event in events] == ["AP8="] * 2
+    assert [dict(event["headers"]).get("kafka-key-encoding") for event in events] == ["hex", None]
+
+
 @pytest.mark.slow
 async def test_a_kill_between_commit_and_ack_doubles_nothing_and_loses_no_emitted_event(
     server: Server, sources: Sources, tidings_node: StartNode

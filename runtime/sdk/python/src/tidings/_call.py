@@ -20,9 +20,9 @@ from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
 from .event import Timer
-from .failure import Fatal, RetryIn, Skip, describe
+from .failure import Fatal, RetryIn, Skip, Unstorable, describe
 from .plan import Function, Handler, Next, Plan
-from .state import StateType
+from .state import Loaded, StateType
 from .supervision import is_cancelling
 
 log = logging.getLogger("tidings")
@@ -65,7 +65,7 @@ class Caller:
         if postponed := self.stragglers.postpone(delivery):
             return postponed
         try:
-            event = handler.decode(delivery.payload())
+            event = handler.decode(delivery)
         except Exception as error:
             return _undecodable(delivery, scope, error)
         cx: Cx = Cx(delivery, scope)
@@ -83,8 +83,8 @@ class Caller:
             if delivery.wants_reply:
                 cx._reply_to(event, reply)
             if state_type and not cx._ack.delete_state:
-                after = state_type.encode(cx._state, before)
-                if after != before:
+                after = state_type.encode_change(cx._state, before)
+                if after is not None:
                     cx._ack.state = Raw(after)
             return cx._ack
         except (Exception, CancelledError) as error:
@@ -219,6 +219,8 @@ def outcome_of(
     match error:
         case CancelledError() if is_cancelling():
             raise error
+        case Unstorable() if is_final:
+            return failed(delivery, scope, "unstorable", describe(error))
         case Fatal() if is_final:
             return failed(delivery, scope, "dead_letter", describe(error))
         case Skip() if is_final:
@@ -234,6 +236,9 @@ def outcome_of(
 
 
 def _undecodable(delivery: Delivery, scope: Scope, error: Exception) -> Outcome:
+    if delivery.is_tombstone():
+        reason = "the event is a tombstone, and its handler takes none"
+        return failed(delivery, scope, "skip", reason)
     return failed(
         delivery, scope, "undecodable", f"cannot decode {delivery.type}: {describe(error)}"
     )
@@ -253,22 +258,21 @@ def _decode_batch(
             failed_keys.add(delivery.key)
             continue
         try:
-            decoded.append(Item(handler.decode(delivery.payload()), delivery, scope))
+            decoded.append(Item(handler.decode(delivery), delivery, scope))
         except Exception as error:
             decoded.append(_undecodable(delivery, scope, error))
-            failed_keys.add(delivery.key)
+            if not delivery.is_tombstone():
+                failed_keys.add(delivery.key)
     return decoded
 
 
-def _load_state(state_type: StateType, stored: StoredState | None, cx: Cx) -> bytes:
-    """Gives the call its own copy of the state, and returns the JSON that need not be stored."""
+def _load_state(state_type: StateType, stored: StoredState | None, cx: Cx) -> Loaded:
+    """Gives the call its own copy of the state."""
     if stored is None:
         raise UnreadableState("the node has sent no state for the key")
-    if not stored.value:
-        # `initial` may return the same object each time.
-        initial = state_type.encode(state_type.initial())
-        cx._state = state_type.decode(state_type.version, initial)
-        return initial
-    value = bytes(stored.value)
-    cx._state = state_type.decode(stored.version, value)
-    return value if stored.version == state_type.version else b""
+    if stored.value:
+        loaded = state_type.load(stored.version, bytes(stored.value))
+    else:
+        loaded = state_type.load_initial()
+    cx._state = loaded.state
+    return loaded

@@ -21,6 +21,7 @@ _ENDINGS: dict[OutcomeKind, str] = {
     "unreadable_state": "again",
     "dead_letter": "dead",
     "undecodable": "dead",
+    "unstorable": "dead",
     "release": "void",
 }
 

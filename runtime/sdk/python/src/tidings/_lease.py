@@ -14,7 +14,7 @@ from ._postgres.inbox import Inbox
 from ._process import Process
 from ._run import Run
 from ._transport import PATIENCE, Transport
-from ._wire import Grant, Outcome, Receipt
+from ._wire import Grant, Outcome, OutcomeKind, Receipt, check_size
 from .cx import Scope
 from .errors import Refused, Unavailable
 
@@ -118,6 +118,7 @@ class Lease:
         body = msgspec.json.encode({"outcomes": outcomes})
         if len(body) <= _REPORT_BYTES_MAX or len(outcomes) == 1:
             try:
+                check_size(body)
                 return await self._post(body, transport)
             except Refused as refused:
                 if refused.status not in _BAD_REPORT or not outcomes:
@@ -125,8 +126,11 @@ class Lease:
                 if len(outcomes) == 1:
                     topic, offset = outcomes[0].topic, outcomes[0].offset
                     self._log_refusal(topic, offset, str(refused))
-                    retry = Outcome(topic, offset, "retry", f"the outcome was refused: {refused}")
-                    return await self._post(msgspec.json.encode({"outcomes": [retry]}), transport)
+                    # The limit of a proxy, whose answer has no code, may be raised in time.
+                    is_too_large = refused.status == 413 and refused.code
+                    kind: OutcomeKind = "unstorable" if is_too_large else "retry"
+                    failure = Outcome(topic, offset, kind, f"the outcome was refused: {refused}")
+                    return await self._post(msgspec.json.encode({"outcomes": [failure]}), transport)
         middle = len(outcomes) // 2
         await self._send(outcomes[:middle], transport)
         await self._send(outcomes[middle:], transport)

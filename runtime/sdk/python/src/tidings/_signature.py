@@ -2,19 +2,29 @@
 
 import inspect
 from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any, get_args, get_origin, get_type_hints
+from dataclasses import dataclass
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from .cx import Batch
 from .errors import PlanError
 from .plan import Function
 
 
-def event_of(function: Callable[..., Any]) -> tuple[Any, bool]:
-    """The event's class in the first annotation, and whether the function takes a batch of it."""
+@dataclass(frozen=True, slots=True)
+class Annotation:
+    """The first parameter of a handler: `Row`, `Row | None`, or a `Batch` of either."""
+
+    model: Any
+    is_batch: bool = False
+    takes_tombstones: bool = False
+
+
+def event_of(function: Callable[..., Any]) -> Annotation:
+    """Reads the first annotation. Without one, the model is `None`."""
     first = next(iter(inspect.signature(function).parameters.values()), None)
     if first is None or first.annotation is first.empty:
-        return None, False
+        return Annotation(None)
     # The other annotations may name types that are imported only for type checkers.
     only_first = SimpleNamespace(__annotations__={"event": first.annotation})
     try:
@@ -24,9 +34,14 @@ def event_of(function: Callable[..., Any]) -> tuple[Any, bool]:
         raise PlanError(
             f"the module of {name_of(function)} must define its event: {error}"
         ) from None
-    if get_origin(annotation) is Batch:
-        return get_args(annotation)[0], True
-    return annotation, False
+    is_batch = get_origin(annotation) is Batch
+    if is_batch:
+        annotation = get_args(annotation)[0]
+    if get_origin(annotation) in (Union, UnionType):
+        models = [model for model in get_args(annotation) if model is not NoneType]
+        if len(models) == 1:
+            return Annotation(models[0], is_batch, takes_tombstones=True)
+    return Annotation(annotation, is_batch)
 
 
 def bind(function: Callable[..., Any], forms: dict[str, slice]) -> Function:

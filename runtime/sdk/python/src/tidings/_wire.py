@@ -5,6 +5,7 @@ from typing import Literal, TypeAlias
 
 from msgspec import UNSET, Raw, Struct, UnsetType
 
+from .errors import Refused
 from .failure import FinalError
 
 TIMER_TYPE = "tidings.timer.v1"
@@ -12,6 +13,11 @@ TIMER_TOPIC_PREFIX = "tidings.timers."
 TICK_TOPIC_PREFIX = "tidings.schedules."
 
 ABSENT = Raw()
+
+# The most bytes of one event, of a batch, and of the events that one handler call emits.
+EVENTS_BYTES_MAX = 1024 * 1024
+# A node reads no larger body. The rest is room for the encoding of its events.
+_BODY_BYTES_MAX = 3 * EVENTS_BYTES_MAX
 
 OutcomeKind: TypeAlias = Literal[
     "ack",
@@ -21,6 +27,7 @@ OutcomeKind: TypeAlias = Literal[
     "timeout",
     "dead_letter",
     "undecodable",
+    "unstorable",
     "unreadable_state",
     "release",
 ]
@@ -99,6 +106,9 @@ class StoredEvent(Struct, kw_only=True, gc=False):
     def payload(self) -> bytes:
         return bytes(self.data) if self.data_base64 is None else b64decode(self.data_base64)
 
+    def is_tombstone(self) -> bool:
+        return self.data_base64 == "" and any(name == "kafka-tombstone" for name, _ in self.headers)
+
 
 class Delivery(StoredEvent, kw_only=True, gc=False):
     topic: str
@@ -144,3 +154,14 @@ class RefusedAck(Struct):
 class Receipt(Response):
     expires_in_ms: int
     refused: tuple[RefusedAck, ...] = ()
+
+
+def check_size(body: bytes) -> None:
+    """A node would close the connection in the middle of the body, which looks like an outage."""
+    if len(body) > _BODY_BYTES_MAX:
+        raise Refused(
+            f"the request has {len(body)} bytes; "
+            f"the events of one call may take {EVENTS_BYTES_MAX} bytes",
+            413,
+            "T0205",
+        )

@@ -132,7 +132,8 @@ class AsyncClient:
     ) -> Published | str:
         """Publishes an event of at most 1 MiB, and waits until a majority has it on disk.
 
-        A missing topic is created. For ten minutes, the topic stores each `id` only once.
+        A missing topic is created. For ten minutes, the topic stores each `id` only once. Raises
+        `ValueError` with the name of the field if JSON would change a value.
 
         `within` takes a session or a connection of SQLAlchemy or psycopg. The event then goes into
         the outbox, also while no node answers, and is published if that transaction commits. The
@@ -340,6 +341,7 @@ class AsyncClient:
             headers["content-type"] = "application/x-ndjson"
         else:
             topic, body = new.topic, _encoder.encode(new)
+        _wire.check_size(body)
 
         def path() -> str:
             return f"/v1/topics/{quote(topic, safe='')}/events{query() if query else ''}"

@@ -8,7 +8,6 @@ from time import monotonic
 from typing import Any, Generic, TypeAlias
 
 import msgspec
-from pydantic_core import to_json
 from typing_extensions import TypeVar
 
 from . import _tracing
@@ -17,8 +16,8 @@ from .blocking import Client
 from .client import AsyncClient
 from .duration import Duration, millis
 from .errors import ServiceError
-from .event import Event, RawEvent, encode, reply_adapter
-from .failure import Fatal
+from .event import Event, RawEvent, encode, encode_reply, reply_adapter
+from .failure import Unstorable
 from .state import State
 
 _Event = TypeVar("_Event")
@@ -166,6 +165,9 @@ class Cx(Generic[State, Db]):
 
         The event inherits the trace, `correlationid` and the headers that the service
         propagates. Its default id derives from the handled event.
+
+        If the events are too large, or JSON would change a value, the handled event becomes a dead
+        letter at once, or pauses its key as `on_max_attempts` says.
         """
         ack = self._open_ack()
         try:
@@ -174,7 +176,7 @@ class Cx(Generic[State, Db]):
                 new.deliver_at = f"{millis(delay)}ms"
             encoded = msgspec.Raw(msgspec.json.encode(new))
         except ValueError as error:
-            raise Fatal(f"the emitted {type(event).__name__} cannot be encoded") from error
+            raise Unstorable(f"the emitted {type(event).__name__} cannot be encoded") from error
         if isinstance(event, Event):
             self._scope.emitted_types.add(type(event))
         if ack.emit is None:
@@ -216,25 +218,21 @@ class Cx(Generic[State, Db]):
     def _edit_timer(self, name: str, delay_ms: int | None) -> None:
         ack = self._stateful_ack()
         if not 1 <= len(name.encode()) <= _TIMER_NAME_BYTES_MAX:
-            raise Fatal(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
+            raise Unstorable(f"the name of a timer must have 1 to {_TIMER_NAME_BYTES_MAX} bytes")
         if delay_ms is not None and not self._scope.handles_timer(name):
-            raise Fatal(f"{self.group} has no handler for the timer {name!r}")
+            raise Unstorable(f"{self.group} has no handler for the timer {name!r}")
         ack.timers = {**(ack.timers or {}), name: delay_ms}
 
     def _reply_to(self, event: object, reply: object) -> None:
         """`None` is a reply only if the type of the request allows it."""
         model: type = type(event)
-        ack, adapter = self._open_ack(), reply_adapter(model)
+        ack = self._open_ack()
         try:
-            if adapter:
-                ack.reply = msgspec.Raw(
-                    adapter.dump_json(adapter.validate_python(reply), by_alias=True)
-                )
-            elif reply is not None:
-                ack.reply = msgspec.Raw(to_json(reply))
+            if reply is not None or reply_adapter(model):
+                ack.reply = msgspec.Raw(encode_reply(model, reply))
         except ValueError as error:
             if reply is not None:
-                raise Fatal("the reply cannot be encoded") from error
+                raise Unstorable("the reply cannot be encoded") from error
 
     def _clients(self) -> tuple[AsyncClient, Client]:
         if self._scope.clients is None:
@@ -243,7 +241,7 @@ class Cx(Generic[State, Db]):
 
     def _check_stateful(self) -> None:
         if not hasattr(self, "_state"):
-            raise Fatal("only the handlers of a Service with `state=` have state and timers")
+            raise Unstorable("only the handlers of a Service with `state=` have state and timers")
 
     def _stateful_ack(self) -> Outcome:
         self._check_stateful()

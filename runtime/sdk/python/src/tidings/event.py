@@ -13,8 +13,8 @@ from uuid import UUID
 
 from msgspec import Raw
 from pydantic import BaseModel, ConfigDict, TypeAdapter
-from pydantic_core import to_json
 
+from ._values import check_same, dump_typed, dump_untyped
 from ._wire import NewEvent
 from .errors import PlanError
 
@@ -44,6 +44,9 @@ class Event(BaseModel):
 
     The JSON Schema of the model is registered, so that nodes refuse wrong events. Pass
     `schema=False` to let them accept all events, such as `"5"` for an `int`.
+
+    An event must read back from its JSON as it was written. Publishing raises a `ValueError` with
+    the name of a field that would not, such as a `SecretStr`, an excluded field or a subclass.
     """
 
     # JSON has no NaN, so Pydantic would write it as null.
@@ -96,7 +99,11 @@ class RawEvent:
 
 @dataclass(frozen=True, slots=True)
 class AnyEvent:
-    """The event of a catch-all handler. The context has its topic, type and key."""
+    """The event of a catch-all handler. The context has its topic, type and key.
+
+    Attributes:
+        payload: The bytes as they were published. They are empty for a tombstone.
+    """
 
     payload: bytes
 
@@ -150,20 +157,32 @@ def reply_adapter(model: type) -> TypeAdapter[Any] | None:
 
 
 def encode(event: Event | RawEvent, id: str | None, headers: Mapping[str, str] | None) -> NewEvent:
-    """The event as a node takes it. Raises `ValueError` if it cannot be written as JSON."""
+    """The event as a node takes it. Raises `ValueError` if JSON would change it."""
     if isinstance(event, RawEvent):
         new = NewEvent(event.topic, event.type, event.key, id)
-        if isinstance(event.data, bytes):
-            new.data_base64 = event.data
+        if isinstance(event.data, bytes | bytearray | memoryview):
+            new.data_base64 = bytes(event.data)
         else:
-            new.data = Raw(to_json(event.data))
+            new.data = Raw(dump_untyped(event.data, "data"))
     else:
         declared = declaration_of(type(event))
-        data = Raw(event.model_dump_json(by_alias=True))
-        new = NewEvent(declared.topic, declared.type, _key_of(event, declared), id, data)
+        data = dump_typed(event.__pydantic_serializer__, event, "data")
+        check_same(event, event.__pydantic_validator__.validate_json(data), "data")
+        new = NewEvent(declared.topic, declared.type, _key_of(event, declared), id, Raw(data))
     if headers:
         new.headers = list(headers.items())
     return new
+
+
+def encode_reply(request: type, reply: object) -> bytes:
+    """The JSON of the reply to a type of events. Raises `ValueError` if JSON would change it."""
+    adapter = reply_adapter(request)
+    if adapter is None:
+        return dump_untyped(reply, "reply")
+    reply = adapter.validate_python(reply)
+    encoded = dump_typed(adapter.serializer, reply, "reply")
+    check_same(reply, adapter.validate_json(encoded), "reply")
+    return encoded
 
 
 def new_id() -> str:

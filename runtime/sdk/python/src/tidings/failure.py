@@ -18,6 +18,13 @@ class Fatal(Exception):
     """The event becomes a dead letter at once, because no retry can succeed."""
 
 
+class Unstorable(Fatal):
+    """The library refuses a state, an emitted event or a reply.
+
+    The author has not chosen a dead letter, so with `pause_key` the key is paused instead.
+    """
+
+
 class Skip(Exception):
     """The event is acknowledged, but its emitted events, state and timers are discarded."""
 

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias, TypedDict
 
-from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE
+from ._wire import TIMER_TOPIC_PREFIX, TIMER_TYPE, Delivery
 from .cx import Cx
 from .duration import Duration, millis
 from .errors import PlanError
@@ -52,8 +52,9 @@ class HandlerOptions(TypedDict, total=False):
         timeout: After this time, a call is cancelled and its attempt has failed.
         retry: The attempts of an event, and the delays between them.
         wait_limit: How long `RetryIn` may keep an event waiting. The default is 24 hours.
-        on_max_attempts: The fate of an event after its last attempt or its wait limit. With
-            `pause_key`, its key waits for an operator. The default is `dead_letter`.
+        on_max_attempts: The fate of an event after its last attempt or its wait limit, and
+            of an event that is undecodable or whose result cannot be stored. With `pause_key`, its
+            key waits for an operator. The default is `dead_letter`.
     """
 
     timeout: Duration
@@ -87,11 +88,18 @@ class Handler:
     topic: str
     event_type: str | None
     model: type
-    decode: Callable[[bytes], object]
+    parse: Callable[[bytes], object]
     is_batch: bool
     timeout: float
     options: HandlerOptions
     schedule: Schedule | None = None
+    takes_tombstones: bool = False
+
+    def decode(self, delivery: Delivery) -> object:
+        """The argument of the function. Raises an exception if the payload does not fit."""
+        if self.takes_tombstones and delivery.is_tombstone():
+            return None
+        return self.parse(delivery.payload())
 
     def reads(self, topic: str) -> bool:
         """Whether the topic or the pattern of the handler matches."""

@@ -44,10 +44,11 @@ class Service(Generic[State]):
         database: Gives each handler a transaction in `cx.db`, which commits once for each event.
         state: Gives each key a state of this type, which can be any type that Pydantic knows.
         initial: Makes the state of a new key. The default calls `state` without arguments.
-        version: Raise it whenever the type of the state changes. An older process never gets
-            a newer state.
+        version: Raise it when you rename, remove or convert a field of the state. An older process
+            never gets a newer state. A new field with a default needs no new version.
         upgrade: Makes a state from an older version and its decoded JSON. By default that JSON
-            is validated as the current type, and its key waits if a field would be lost.
+            is validated as the current type, and its key waits if a field would be lost. The
+            result is stored once a handler changes it.
         start: Where a new group starts to read.
         timeout: The default timeout of the handlers.
         retry: The default retries of the handlers.
@@ -147,10 +148,14 @@ class Service(Generic[State]):
 
         The handler takes `(event, cx)`, `(event)` or `(batch: Batch[YourEvent])`. A plain `def`
         runs in a thread. `topic` replaces the topic of the type, and can be a pattern.
+
+        A tombstone, which deletes its key at Kafka, is skipped. With the annotation
+        `YourEvent | None`, the handler gets `None` for it.
         """
 
         def add(function: _Function) -> _Function:
-            model, is_batch = event_of(function)
+            annotation = event_of(function)
+            model, is_batch = annotation.model, annotation.is_batch
             if model is None:
                 raise PlanError(
                     f"annotate the first parameter of {name_of(function)} with its event"
@@ -160,6 +165,7 @@ class Service(Generic[State]):
             handler = self._handler(
                 bound, topic or declared.topic, declared.type, model, is_batch, options
             )
+            handler = replace(handler, takes_tombstones=annotation.takes_tombstones)
             self._open_plan().add_handler(handler)
             return function
 
@@ -174,7 +180,8 @@ class Service(Generic[State]):
         """
 
         def add(function: _Function) -> _Function:
-            model, is_batch = event_of(function)
+            annotation = event_of(function)
+            model, is_batch = annotation.model, annotation.is_batch
             if model not in (AnyEvent, Any, object, None):
                 raise PlanError(f"{name_of(function)} must take an AnyEvent, or use on(topic=...)")
             bound = bind(function, _BATCH_FORMS if is_batch else _EVENT_FORMS)
@@ -250,7 +257,7 @@ class Service(Generic[State]):
         It takes `(event: YourEvent, error: FinalError, cx)`, and gets no state. Its emitted events
         are stored with the dead letter. If it fails, the dead letter is stored alone.
         """
-        model, _ = event_of(reaction)
+        model = event_of(reaction).model
         if model is None:
             raise PlanError(f"annotate the first parameter of {name_of(reaction)} with its event")
         if model in self._plan.reactions:
@@ -403,8 +410,8 @@ class Service(Generic[State]):
         timeout = seconds(options["timeout"])
         if timeout <= 0:
             raise PlanError(f"the timeout of {name_of(function.call)} must be above 0")
-        decode = AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
-        return Handler(function, topic, event_type, model, decode, is_batch, timeout, options)
+        parse = AnyEvent if model is AnyEvent else model.__pydantic_validator__.validate_json
+        return Handler(function, topic, event_type, model, parse, is_batch, timeout, options)
 
 
 def _names(names: Iterable[str]) -> list[str]:
@@ -424,7 +431,7 @@ def _check_database(group: str, database: object, has_state: bool, is_broadcast:
 
 def _check_initial(group: str, state_type: StateType) -> None:
     try:
-        state_type.encode(state_type.initial())
+        state_type.encode_change(state_type.initial(), state_type.load_initial())
     except Exception as error:
         raise PlanError(
             f"{group} cannot make the state of a new key, so it needs defaults for all fields, "

@@ -167,6 +167,7 @@ class TestNode(AsyncClient):
         while page.events:
             events += [event for event in page.events if event.type == declared.type]
             page = await self._get(f"{path}&from={page.next}", _EventPage)
+        events = [event for event in events if not event.is_tombstone()]
         return [model.model_validate_json(event.payload()) for event in events]
 
     async def dead_letters(self, group: str | Group) -> list[DeadLetter]:

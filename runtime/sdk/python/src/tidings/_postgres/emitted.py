@@ -13,6 +13,8 @@ import msgspec
 from .._wire import Delivery, NewEvent
 
 _ALWAYS_PROPAGATED = ("traceparent", "tracestate", "correlationid")
+# These say which bytes the key has at Kafka, so they are inherited together with the key.
+_OF_KEY = {"kafka-key-encoding", "kafka-key"}
 _RESERVED = {"causationid", "source", "causationrounds"}
 # An event with this delay repeats on purpose, so its rounds are not counted.
 _INTENDED_DELAY = timedelta(milliseconds=50)
@@ -65,8 +67,10 @@ class Emitter:
         if delay < _INTENDED_DELAY and _header(cause, "causationid"):
             headers.append(("causationrounds", self._rounds(event, cause)))
         headers += own
+        inherits_key = event.key and event.key == cause.key and not taken & _OF_KEY
+        inherited = self._propagated | _OF_KEY if inherits_key else self._propagated
         for name, value in cause.headers:
-            if name.lower() in self._propagated - taken:
+            if name.lower() in inherited - taken:
                 headers.append((name, value))
                 taken.add(name.lower())
         return headers

@@ -193,7 +193,7 @@ class InboxCall:
                 rows += self._take_emitted(outcome, new[key])
             except (ValueError, OverflowError) as error:
                 reason = f"a node would refuse the result of the handler: {error}"
-                outcomes[key] = failed(new[key], scope, "dead_letter", reason)
+                outcomes[key] = failed(new[key], scope, "unstorable", reason)
         if failures := {key: it for key, it in outcomes.items() if it.outcome != "ack"}:
             return repeats | failures
         await transaction.end_handler()

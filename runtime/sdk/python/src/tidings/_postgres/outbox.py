@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from .. import _tracing
-from .._wire import NewEvent
+from .._wire import EVENTS_BYTES_MAX, NewEvent
 from ..errors import TransactionError
 from ..event import Event, RawEvent, encode, new_id
 from . import sqlstate
@@ -26,7 +26,6 @@ from json_to_recordset(cast($1 as text)::json) as event (
 # The insert takes this lock anyway. But unlike the insert, this fails outside a transaction.
 _REQUIRE_TRANSACTION = "lock table tidings.outbox in row exclusive mode"
 
-_EVENTS_BYTES_MAX = 1024 * 1024
 _HEADERS_BYTES_MAX = 16 * 1024
 _KEY_BYTES_MAX = 1024
 _TOPIC_BYTES_MAX = 128
@@ -71,7 +70,7 @@ class Publication:
 
 def to_rows(events: list[NewEvent]) -> list[Row]:
     """The rows for `INSERT`. Raises `ValueError` for events that a node would refuse."""
-    check_size("the events", sum(map(_check, events)), _EVENTS_BYTES_MAX)
+    check_size("the events", sum(map(_check, events)), EVENTS_BYTES_MAX)
     return [
         {
             "id": event.id,

@@ -1,0 +1,130 @@
+"""The fields of a stored state that its type does not read, and that the next change would lose.
+
+Such a field has either been renamed, or a later release has added it. If the stored state also
+lacks a field of the type, it may have been renamed, and no handler must see the default in its
+place. Otherwise the field is written back as it was, which lets an older release run beside a newer
+one, or after it.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+from pydantic import TypeAdapter
+from pydantic_core import from_json, to_json
+
+# The names and indexes that lead to a field.
+Path: TypeAlias = tuple[str | int, ...]
+UnknownFields: TypeAlias = dict[Path, object]
+
+# A text that no state has.
+_PROBE = "tidings probes this field"
+
+
+def find(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> UnknownFields:
+    """The ignored fields of `stored`. `known` is the JSON that the type writes for that state."""
+    old, by_name = from_json(stored), defaultdict[object, list[Path]](list)
+    for path in _fields_not_in(old, from_json(known)):
+        by_name[path[-1]].append(path)
+    ignored = (paths for paths in by_name.values() if not _are_read(adapter, stored, paths))
+    return {path: _at(old, path) for paths in ignored for path in paths}
+
+
+def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> UnknownFields:
+    """As `find`. Raises `ValueError` unless a handler may run and the fields can be kept."""
+    unknown = find(adapter, stored, known)
+    if not unknown:
+        return unknown
+    old, new = from_json(stored), from_json(known)
+    defaulted = next(_fields_not_in(new, old), None)
+    field_sets = list(_field_sets(adapter.core_schema))
+    keepable = {}
+    for path, value in unknown.items():
+        parent = path[:-1]
+        absent = _absent_field(field_sets, _at(new, parent), _at(old, parent))
+        if missing := (*parent, absent) if absent else defaulted:
+            raise ValueError(
+                f"{text_of(path)} would be lost, and {text_of(missing)} is missing; "
+                "to rename a field, raise `version` and convert it in `upgrade`"
+            )
+        # A handler may move, replace or remove items, so nothing shows which item had the field.
+        if not any(isinstance(step, int) for step in path):
+            keepable[path] = value
+        elif value is not None:
+            raise ValueError(
+                f"{text_of(path)} would be lost, "
+                "because this version does not know it and it is in a list"
+            )
+    return keepable
+
+
+def add_to(encoded: bytes, unknown: UnknownFields) -> bytes:
+    """Adds the fields to the JSON of a new state. A field ends with its object."""
+    state = from_json(encoded)
+    for path, value in unknown.items():
+        parent = state
+        for name in path[:-1]:
+            parent = parent.get(name) if isinstance(parent, dict) else None
+        if isinstance(parent, dict):
+            parent.setdefault(path[-1], value)
+    return to_json(state)
+
+
+def text_of(path: Path) -> str:
+    return ".".join(map(str, ("state", *path)))
+
+
+def _fields_not_in(own: object, other: object, path: Path = ()) -> Iterator[Path]:
+    """The outermost fields of one value of JSON that another value lacks."""
+    if own == other:
+        return
+    if isinstance(own, dict) and isinstance(other, dict):
+        for name, value in own.items():
+            if name in other:
+                yield from _fields_not_in(value, other[name], (*path, name))
+            else:
+                yield (*path, name)
+    elif isinstance(own, list) and isinstance(other, list):
+        for index, (item, counterpart) in enumerate(zip(own, other, strict=False)):
+            if isinstance(item, dict | list):
+                yield from _fields_not_in(item, counterpart, (*path, index))
+
+
+def _are_read(adapter: TypeAdapter[Any], stored: bytes, paths: list[Path]) -> bool:
+    """Whether the type reads fields that it does not write, as with an alias or a validator.
+
+    It then refuses or repeats a strange value in them.
+    """
+    probing = from_json(stored)
+    for path in paths:
+        _at(probing, path[:-1])[path[-1]] = [[_PROBE]]
+    try:
+        state = adapter.validate_json(to_json(probing))
+        return _PROBE.encode() in adapter.dump_json(state, warnings=False)
+    except Exception:
+        return True
+
+
+def _field_sets(schema: object) -> Iterator[set[str]]:
+    """The names of the fields of each model and each `TypedDict` in a core schema."""
+    if isinstance(schema, dict):
+        if schema.get("type") in ("typed-dict", "model-fields"):
+            fields = schema["fields"].items()
+            written = (it for it in fields if not it[1].get("serialization_exclude"))
+            yield {field.get("serialization_alias") or name for name, field in written}
+        schema = list(schema.values())
+    if isinstance(schema, list):
+        for part in schema:
+            yield from _field_sets(part)
+
+
+def _absent_field(field_sets: list[set[str]], known: Any, stored: Any) -> str | None:
+    """A field that an object may have and lacks, such as a `NotRequired` one."""
+    fitting = [names for names in field_sets if known.keys() <= names]
+    return min(min(fitting, key=len, default=set[str]()) - stored.keys(), default=None)
+
+
+def _at(json: Any, path: Path) -> Any:
+    for step in path:
+        json = json[step]
+    return json
