@@ -2,11 +2,12 @@
 
 import { inOwnContext } from "./context.js";
 import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
-import { DataError, Fatal, RetryIn, Skip, Unavailable, describe } from "./errors.js";
-import { copy } from "./json.js";
+import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe } from "./errors.js";
+import { dataOf, isTombstone } from "./payload.js";
 import type { Handler, Plan } from "./plan.js";
 import type { LeasedEvent, Outcome, StoredState } from "./protocol.js";
-import { type Schema, decode } from "./schema.js";
+import type { Schema } from "./schema.js";
+import type { Loaded } from "./state.js";
 import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
@@ -38,7 +39,7 @@ export class Call implements CallView {
   readonly #deliveries: Delivery[] = [];
   /** For each event its delivery, or its outcome if it does not reach the handler. */
   readonly #parts: (Delivery | Outcome)[] = [];
-  #stateBefore: Required<StoredState> | undefined;
+  #stateBefore: Loaded | undefined;
   #controller: AbortController | undefined;
   #result: Promise<Outcome[]> | undefined;
   /** The calls of `next` by hooks that have not ended yet. */
@@ -118,7 +119,7 @@ export class Call implements CallView {
       const part = event.key && event.key === failedKey ? RELEASE : this.#decode(event, stored);
       this.#parts.push(part);
       if (part instanceof Delivery) this.#deliveries.push(part);
-      else failedKey = event.key;
+      else if (part.outcome !== "skip") failedKey = event.key;
     }
   }
 
@@ -129,13 +130,15 @@ export class Call implements CallView {
     try {
       delivery.data = dataOf(event, this.handler.type?.data);
     } catch (error) {
+      if (isTombstone(event))
+        return { outcome: "skip", error: "the event is a tombstone, and its handler takes none" };
       return failed(this.host, event, "undecodable", describe(error));
     }
     const codec = this.host.plan.state;
     if (!codec || event.given_up) return delivery;
     try {
-      this.#stateBefore = codec.orInitial(stored);
-      delivery.state = codec.decode(this.#stateBefore);
+      this.#stateBefore = codec.load(stored);
+      delivery.state = this.#stateBefore.state;
       return delivery;
     } catch (error) {
       return failed(this.host, event, "unreadable_state", describe(error));
@@ -189,7 +192,7 @@ export class Call implements CallView {
       if (changed !== undefined) outcome.state = changed;
       return outcome;
     } catch (error) {
-      return failed(this.host, event, "dead_letter", `cannot store the state: ${describe(error)}`);
+      return failed(this.host, event, "unstorable", `cannot store the state: ${describe(error)}`);
     }
   }
 
@@ -210,6 +213,7 @@ export function outcomeOf(
     return { outcome: "retry", error: describe(error), delay_ms: error.delayMs };
   if (error instanceof Unavailable) return failed(host, event, "unavailable", describe(error));
   if (error instanceof Skip && isToBlame) return { outcome: "skip", error: describe(error) };
+  if (error instanceof Unstorable && isToBlame) return failed(host, event, "unstorable", error);
   return failed(host, event, error instanceof Fatal && isToBlame ? "dead_letter" : "retry", error);
 }
 
@@ -224,13 +228,6 @@ export function failed(
   const stack = thrown instanceof Error ? thrown.stack : undefined;
   logOf(host, event).warn("the attempt has failed", { outcome, error, stack });
   return { outcome, error };
-}
-
-function dataOf({ data, data_base64 }: LeasedEvent, schema: Schema | undefined): unknown {
-  if (data !== null || data_base64 === undefined)
-    return schema ? decode(schema, data, "data") : copy(data);
-  if (schema) throw new DataError("data: the payload is not JSON");
-  return Buffer.from(data_base64, "base64");
 }
 
 /** The queries of many database libraries are no promises, and run only when they are awaited. */

@@ -1,8 +1,15 @@
 // Publishes events, asks for replies, and reads the state of keys.
 
 import { AskError, RequestError } from "./errors.js";
-import { type EventFields, type EventType, encodeEvent, newEventId } from "./event.js";
-import { type Json, stringify, toJson } from "./json.js";
+import {
+  type EventFields,
+  type EventType,
+  type RawEvent,
+  encodeEvent,
+  encodeRaw,
+  newEventId,
+} from "./event.js";
+import { type Json, stringify } from "./json.js";
 import { Permits } from "./permits.js";
 import type { PgClient } from "./postgres.js";
 import * as outbox from "./postgres/outbox.js";
@@ -59,13 +66,6 @@ export interface Scheduled {
   time: Date;
   /** An event with this id was scheduled already. `time` belongs to that event. */
   isDuplicate: boolean;
-}
-
-/** An event without an {@link EventType}. */
-export interface RawEvent extends EventFields {
-  type: string;
-  key?: string | undefined;
-  data: unknown;
 }
 
 /** The part of a stateful service that is needed to read its state. */
@@ -134,12 +134,9 @@ export class Client {
     return event.id;
   }
 
-  /** Publishes any JSON to any topic. Only the node checks it. */
+  /** Publishes any JSON or bytes to any topic. Only the node checks it. */
   async publishRaw(topic: string, event: RawEvent, options: CallOptions = {}): Promise<Published> {
-    const { type, key, id } = event;
-    const headers = event.headers && Object.entries(event.headers);
-    const encoded = { topic, type, key, id, headers, data: toJson(event.data, "data") };
-    return this.#publishOne(this.#publication(topic, [encoded], options));
+    return this.#publishOne(this.#publication(topic, [encodeRaw(topic, event)], options));
   }
 
   /** Publishes all events or none, in order. Together they may take 1 MiB. `ids` has an id for each. */
@@ -249,7 +246,7 @@ export class Client {
         if (version === null) return undefined;
         return typeof service === "string"
           ? (state as State)
-          : service.stateCodec.decode({ version, value: state });
+          : service.stateCodec.load({ version, value: state }).state;
       } catch (error) {
         if (hasCode(error, NOT_YET) && monotonicMs() < deadline) continue;
         if (!hasCode(error, NOT_FOUND)) throw error;

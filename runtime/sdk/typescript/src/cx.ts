@@ -1,7 +1,7 @@
 // The contexts that handlers, hooks and tasks get.
 
 import type { Client } from "./client.js";
-import type { EventFields, EventType } from "./event.js";
+import type { EventFields, EventType, RawEvent } from "./event.js";
 import type { Log } from "./log.js";
 import type { Input, Schema } from "./schema.js";
 import type { Duration } from "./time.js";
@@ -39,6 +39,8 @@ export interface Metadata {
   readonly fence: number;
   /** When the event was published. */
   readonly time: Date;
+  /** A copy of the payload's bytes, exactly as they were published. It is empty for a tombstone. */
+  readonly payload: Buffer;
   readonly headers: readonly (readonly [name: string, value: string])[];
   /** The first value of a header. The case of `name` does not matter. */
   header(name: string): string | undefined;
@@ -53,10 +55,14 @@ export interface EmitOptions extends EventFields {
 export interface Cx<Resources = {}> extends ServiceCx<Resources>, Metadata {
   /**
    * Publishes an event if, and only if, this call succeeds. It is committed together with the ack.
+   * The events of one call may take 1 MiB. With more, the handled event becomes a dead letter at once, or pauses its
+   * key as `onMaxAttempts` says.
    *
    * @throws {Fatal} if the data does not match its schema.
    */
   emit<Data extends Schema>(type: EventType<Data>, data: Input<Data>, options?: EmitOptions): void;
+  /** As `emit`, for any JSON or bytes. Only the node checks them. */
+  emitRaw(topic: string, event: RawEvent, options?: Pick<EmitOptions, "delay">): void;
 }
 
 /** The part of a context that the option `database` adds. */
@@ -91,7 +97,7 @@ export interface StateCx<State, Resources = {}> extends Cx<Resources> {
 }
 
 /** One event of a batch. Its `emit` counts if this event succeeds. */
-export interface Item<Data, Reply = never> extends Metadata, Pick<Cx, "emit"> {
+export interface Item<Data, Reply = never> extends Metadata, Pick<Cx, "emit" | "emitRaw"> {
   readonly data: Data;
   /** Fails this event as if its handler had thrown the error. Later events of its key come again. */
   fail(error: unknown): void;

@@ -2,10 +2,11 @@
 
 import type { Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
-import { Fatal } from "./errors.js";
-import { type EventType, encodeEvent } from "./event.js";
+import { Unstorable } from "./errors.js";
+import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
 import { type Log, type Logger, logWith } from "./log.js";
-import type { Effects, LeasedEvent } from "./protocol.js";
+import { bytesOf } from "./payload.js";
+import type { Effects, LeasedEvent, NewEvent } from "./protocol.js";
 import { type Schema, encodeInput } from "./schema.js";
 import { type Duration, millis } from "./time.js";
 import { injectTrace } from "./tracing.js";
@@ -91,6 +92,9 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   get time() {
     return new Date(this.event.time);
   }
+  get payload() {
+    return bytesOf(this.event);
+  }
   get headers() {
     return this.event.headers ?? [];
   }
@@ -107,17 +111,12 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
   }
 
   emit(type: EventType, data: unknown, options: EmitOptions = {}): void {
-    let event;
-    try {
-      event = encodeEvent(type, data, options);
-    } catch (cause) {
-      throw new Fatal(`cannot emit ${type.type}`, { cause });
-    }
-    if (options.delay !== undefined) event.deliver_at = `${millis(options.delay)}ms`;
-    // The span of a batch belongs to its first event. The node continues the trace of each event.
-    if (this.nEvents === 1) injectTrace(event);
+    this.#emit(type.type, () => encodeEvent(type, data, options), options.delay);
     this.#host.offerSchema(type);
-    (this.#openEffects().emit ??= []).push(event);
+  }
+
+  emitRaw(topic: string, event: RawEvent, options: Pick<EmitOptions, "delay"> = {}): void {
+    this.#emit(event.type, () => encodeRaw(topic, event), options.delay);
   }
 
   reply(value: unknown): void {
@@ -126,7 +125,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     try {
       this.#openEffects().reply = encodeInput(schema, value, "reply");
     } catch (cause) {
-      throw new Fatal("cannot encode the reply", { cause });
+      throw new Unstorable("cannot encode the reply", { cause });
     }
   }
 
@@ -136,7 +135,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   setTimer(name: string, delay: Duration): void {
     if (!this.#host.hasTimer(name)) {
-      throw new Fatal(`the timer "${name}" has no handler; add one with onTimer`);
+      throw new Unstorable(`the timer "${name}" has no handler; add one with onTimer`);
     }
     this.#editTimer(name, millis(delay));
   }
@@ -160,10 +159,23 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
     delete effects.expire_in_ms;
   }
 
+  #emit(type: string, encode: () => NewEvent, delay: Duration | undefined): void {
+    let event;
+    try {
+      event = encode();
+    } catch (cause) {
+      throw new Unstorable(`cannot emit ${type}`, { cause });
+    }
+    if (delay !== undefined) event.deliver_at = `${millis(delay)}ms`;
+    // The span of a batch belongs to its first event. The node continues the trace of each event.
+    if (this.nEvents === 1) injectTrace(event);
+    (this.#openEffects().emit ??= []).push(event);
+  }
+
   #editTimer(name: string, delayMs: number | null): void {
     const nBytes = Buffer.byteLength(name);
     if (nBytes < 1 || nBytes > TIMER_NAME_BYTES_MAX) {
-      throw new Fatal(
+      throw new Unstorable(
         `the name of a timer has ${nBytes} bytes; it must have 1 to ${TIMER_NAME_BYTES_MAX}`,
       );
     }

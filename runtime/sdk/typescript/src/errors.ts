@@ -8,6 +8,9 @@ export class Fatal extends Error {
   override readonly name = "Fatal";
 }
 
+/** The library refuses an emitted event, a timer or a reply. With `pause_key`, that pauses the key. */
+export class Unstorable extends Fatal {}
+
 /** Thrown by a handler: the event is settled without a retry or a dead letter, and changes nothing. */
 export class Skip extends Error {
   override readonly name = "Skip";

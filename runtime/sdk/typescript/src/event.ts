@@ -1,8 +1,9 @@
 // Event types: a topic, a name, a key and a schema.
 
 import { randomUUID } from "node:crypto";
+import { isAnyArrayBuffer, isUint8Array } from "node:util/types";
 import { DataError, PlanError } from "./errors.js";
-import { type Json, isRecord } from "./json.js";
+import { type Json, isRecord, toJson } from "./json.js";
 import type { NewEvent } from "./protocol.js";
 import { type Input, type Output, type Schema, decode, encodeInput } from "./schema.js";
 
@@ -20,7 +21,10 @@ export interface EventOptions<Data extends Schema, Reply extends Schema | undefi
   topic: string;
   /** The name with its version, such as `order.placed.v1`. */
   type: string;
-  /** The schema of the payload. */
+  /**
+   * The schema of the payload. A tombstone, which deletes its key at Kafka, is skipped unless the schema is
+   * nullable. The handler then gets `null`.
+   */
   data: Data;
   /**
    * A field of the payload, or a function of it. Events with the same key are handled in order and share a
@@ -57,6 +61,17 @@ export interface EventFields {
   id?: string | undefined;
   /** At most 16 KiB. */
   headers?: Readonly<Record<string, string>> | undefined;
+}
+
+/** An event without an {@link EventType}. */
+export interface RawEvent extends EventFields {
+  type: string;
+  key?: string | undefined;
+  /**
+   * A `Buffer`, another `Uint8Array` or an `ArrayBuffer` is stored as it is; name its format in the header
+   * `content-type`. Any other value is written as JSON.
+   */
+  data: unknown;
 }
 
 /**
@@ -98,6 +113,14 @@ export function encodeEvent(
     id,
     headers: headers && Object.entries(headers),
   };
+}
+
+export function encodeRaw(topic: string, { type, key, id, headers, data }: RawEvent): NewEvent {
+  const event = { topic, type, key, id, headers: headers && Object.entries(headers) };
+  const bytes = isAnyArrayBuffer(data) ? new Uint8Array(data) : data;
+  return isUint8Array(bytes)
+    ? { ...event, data_base64: Buffer.from(bytes).toString("base64") }
+    : { ...event, data: toJson(data, "data") };
 }
 
 function keyOf({ key, data: schema, type }: EventType, data: Json): string | undefined {

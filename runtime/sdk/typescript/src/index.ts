@@ -3,14 +3,7 @@
 /// <reference types="node" preserve="true" />
 
 export { Client } from "./client.js";
-export type {
-  CallOptions,
-  Published,
-  PublishOptions,
-  RawEvent,
-  Scheduled,
-  WithinOptions,
-} from "./client.js";
+export type { CallOptions, Published, PublishOptions, Scheduled, WithinOptions } from "./client.js";
 export type {
   Cx,
   DbCx,
@@ -36,7 +29,7 @@ export {
   Unavailable,
 } from "./errors.js";
 export { event } from "./event.js";
-export type { DataOf, EventFields, EventOptions, EventType } from "./event.js";
+export type { DataOf, EventFields, EventOptions, EventType, RawEvent } from "./event.js";
 export { run, start } from "./instance.js";
 export type { Instance, InstanceOptions } from "./instance.js";
 export type { Json } from "./json.js";

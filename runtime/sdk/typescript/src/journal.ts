@@ -17,6 +17,7 @@ const ENDINGS: Record<Outcome["outcome"], string> = {
   unreadable_state: "again",
   dead_letter: "dead",
   undecodable: "dead",
+  unstorable: "dead",
   release: "void",
 };
 

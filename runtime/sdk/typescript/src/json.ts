@@ -5,6 +5,9 @@ import { DataError } from "./errors.js";
 /** A value as a reader of JSON gets it. An integer is a `bigint` if a `number` would round it. */
 export type Json = null | boolean | number | bigint | string | Json[] | { [name: string]: Json };
 
+/** The names and indexes that lead to a value. */
+export type Path = readonly (string | number)[];
+
 /** The nodes refuse deeper values. */
 const DEPTH_MAX = 127;
 /** From here on, JavaScript writes a number with an exponent, so that no reader takes it for exact. */
@@ -75,6 +78,9 @@ function objectToJson(value: object, path: string, depth: number): Json {
   if (value instanceof Date && Number.isNaN(value.getTime())) {
     throw new DataError(`${path}: the date is invalid`);
   }
+  if (ArrayBuffer.isView(value)) {
+    throw new DataError(`${path}: JSON has no bytes; encode them, or publish them as a raw event`);
+  }
   if ("toJSON" in value && typeof value.toJSON === "function") {
     return toJson(value.toJSON(), path, depth);
   }
@@ -100,4 +106,22 @@ export function copy(json: Json): Json {
   const fields = { ...json };
   for (const name of Object.keys(fields)) fields[name] = copy(fields[name]!);
   return fields;
+}
+
+/** The value at a path, or `undefined`. */
+export function at(value: unknown, path: Path): unknown {
+  for (const step of path) {
+    if (typeof value !== "object" || value === null || !Object.hasOwn(value, step))
+      return undefined;
+    value = Reflect.get(value, step);
+  }
+  return value;
+}
+
+/** Sets a value whose parent exists, and returns the root. Unlike an assignment, it also sets `__proto__`. */
+export function put(root: Json, path: Path, value: Json): Json {
+  if (path.length === 0) return value;
+  const field = { value, writable: true, enumerable: true, configurable: true };
+  Object.defineProperty(at(root, path.slice(0, -1)), path.at(-1)!, field);
+  return root;
 }

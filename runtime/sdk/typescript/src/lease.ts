@@ -168,7 +168,8 @@ export class Lease implements RunOwner {
       );
       if (refusal) this.#logRefusal(event, refusal.detail);
       // The later events of the key have built on a state that was not stored.
-      if (event.key && (refusal || outcome.outcome === "retry")) this.#refusedKeys.add(event.key);
+      if (event.key && (refusal || outcome.outcome === "retry" || outcome.outcome === "unstorable"))
+        this.#refusedKeys.add(event.key);
     }
   }
 
@@ -181,7 +182,9 @@ export class Lease implements RunOwner {
       this.#isReportingSingly = true;
     } else if (first.outcome.outcome === "ack" || first.outcome.delay_ms !== undefined) {
       this.#logRefusal(first.event, error.message);
-      first.outcome = { outcome: "retry", error: describe(error) };
+      // The limit of a proxy, whose answer has no code, may be raised before the next attempt.
+      const outcome = error.status === 413 && error.code ? "unstorable" : "retry";
+      first.outcome = { outcome, error: describe(error) };
     } else {
       this.cancel(error.message);
     }

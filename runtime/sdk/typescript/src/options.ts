@@ -25,7 +25,10 @@ export interface Policy {
   retry?: Retry;
   /** How long `RetryIn` may keep an event waiting, from its first failure. Default: 24 hours. */
   waitLimit?: Duration;
-  /** The fate of an event after its last attempt. Default: `dead_letter`. */
+  /**
+   * The fate of an event after its last attempt, and of an event that is undecodable or whose result cannot be
+   * stored. Default: `dead_letter`.
+   */
   onMaxAttempts?: "dead_letter" | "pause_key";
 }
 

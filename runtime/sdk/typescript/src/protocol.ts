@@ -7,7 +7,9 @@ export const TIMER_TYPE = "tidings.timer.v1";
 export interface NewEvent {
   topic: string;
   type: string;
-  data: Json;
+  /** Absent if the payload is in `data_base64`. */
+  data?: Json;
+  data_base64?: string;
   key: string | undefined;
   id: string | undefined;
   headers: [string, string][] | undefined;
@@ -39,6 +41,8 @@ export interface LeasedEvent extends StoredEvent {
   state?: StoredState;
   given_up?: { reason: string; error: string };
   wants_reply?: boolean;
+  /** The library adds this: the text of `data`, as the node has sent it. */
+  dataText?: () => string;
 }
 
 export type TimerData = { name: string; due_ms: number };
@@ -73,6 +77,7 @@ export interface Outcome extends Effects {
     | "timeout"
     | "dead_letter"
     | "undecodable"
+    | "unstorable"
     | "unreadable_state"
     | "release";
   error?: string;

@@ -1,8 +1,9 @@
 // Decodes and encodes values with any library that implements Standard Schema.
 
 import { isDeepStrictEqual } from "node:util";
+import { lossyCoercions } from "./coercion.js";
 import { DataError, describe } from "./errors.js";
-import { type Json, copy, isRecord, toJson } from "./json.js";
+import { type Json, type Path, at, copy, isRecord, toJson } from "./json.js";
 
 /** A synchronous schema of Zod, Valibot, ArkType or another library of https://standardschema.dev. */
 export interface Schema<In = unknown, Out = In> {
@@ -37,6 +38,45 @@ const ISSUES_MAX = 8;
 
 /** Validates JSON. The result shares nothing with it. `name` begins the paths in a {@link DataError}. */
 export function decode<S extends Schema>(schema: S, json: Json, name: string): Output<S> {
+  const output = validate(schema, json, name);
+  const coerced = lossyCoercions(json, output, (probe) => tryValidate(schema, probe));
+  return coerced.length === 0 ? output : decodeWithoutNulls(schema, json, coerced, name);
+}
+
+/** The output for an input that the schema may change, or `undefined` if it refuses the input. */
+export function tryValidate(schema: Schema, input: unknown): unknown {
+  try {
+    const result = schema["~standard"].validate(input);
+    if (!("then" in result)) return result.issues ? undefined : result.value;
+    result.catch(() => {});
+  } catch {
+    // A transform has thrown, which is a refusal too.
+  }
+  return undefined;
+}
+
+/** Other languages write `null` for an optional field without a value, so a coerced `null` counts as absent. */
+function decodeWithoutNulls(schema: Schema, json: Json, coerced: Path[], name: string): unknown {
+  const refusal = (path: Path, reason: string) =>
+    new DataError(`${[name, ...path].join(".")}: ${reason}`);
+  const nullRefusal = (path: Path) => refusal(path, "it is null, but the schema needs a value");
+  const without = copy(json);
+  for (const path of coerced) {
+    const value = at(json, path);
+    if (typeof value === "string")
+      throw refusal(path, "the time has no offset, so it would depend on the zone of this machine");
+    if (typeof value === "bigint")
+      throw refusal(path, "a number would round it; use z.coerce.bigint()");
+    if (typeof path.at(-1) !== "string") throw nullRefusal(path);
+    Reflect.deleteProperty(at(without, path.slice(0, -1)) as object, path.at(-1)!);
+  }
+  const output = validate(schema, without, name);
+  const required = coerced.find((path) => at(output, path) === "undefined");
+  if (required) throw nullRefusal(required);
+  return output;
+}
+
+function validate(schema: Schema, json: Json, name: string): unknown {
   let result;
   try {
     result = schema["~standard"].validate(copy(json));
@@ -96,13 +136,18 @@ function provenJson(schema: Schema, input: unknown, output: unknown, name: strin
   return json;
 }
 
-/** Fields that the schema does not have are not compared, because TypeScript lets any object have them. */
 function checkSame(written: unknown, read: unknown, path: string): void {
   if (written === read) return;
   if (Array.isArray(written) && Array.isArray(read) && written.length === read.length) {
     read.forEach((item, index) => checkSame(written[index], item, `${path}.${index}`));
   } else if (isRecord(written) && isRecord(read)) {
-    for (const name of Object.keys(read)) checkSame(written[name], read[name], `${path}.${name}`);
+    for (const name in read) {
+      if (written[name] !== read[name]) checkSame(written[name], read[name], `${path}.${name}`);
+    }
+    for (const name in written) {
+      if (written[name] !== undefined && read[name] === undefined)
+        throw new DataError(`${path}.${name} would be lost, because the schema does not have it`);
+    }
   } else if (!isDeepStrictEqual(written, read)) {
     throw new DataError(
       `${path}: the schema would read another value back from JSON; use a codec in place of a transform`,

@@ -101,7 +101,8 @@ export class Service<State = never, Resources = {}, Db = never> implements AnySe
 
   /**
    * Adds a handler for all events of some topics that no other handler takes. `topics` is a name, a pattern
-   * such as `orders.*`, or `*`, and includes later topics. The data is JSON, or a `Buffer` with other bytes.
+   * such as `orders.*`, or `*`, and includes later topics. The data is JSON, or a `Buffer` if the payload is
+   * no JSON or has another content type. `cx.payload` always has the bytes.
    */
   onAny(
     topics: string,

@@ -5,6 +5,14 @@ import { DataError } from "./errors.js";
 import { type Json, copy, stringify } from "./json.js";
 import type { StoredState } from "./protocol.js";
 import { type Output, type Schema, decode, encodeOutput } from "./schema.js";
+import {
+  type UnknownField,
+  addUnknown,
+  findKeepable,
+  findUnknown,
+  hasSameFields,
+  textOf,
+} from "./unknown-fields.js";
 
 const STATE_BYTES_MAX = 256 * 1024;
 
@@ -21,14 +29,27 @@ export interface StateOptions<S extends Schema = Schema> {
   state: S;
   /** The state of a new key. It is stored once a handler changes it. */
   initial: () => NoInfer<Output<S>> | KeepLiterals<S>;
-  /** Raise it whenever the schema changes: a process never gets a key with a newer version. Default: 1. */
+  /**
+   * Raise it when you rename, remove or convert a field: a process never gets a key with a newer version. A new field
+   * that is optional or has a default needs no new version. Default: 1.
+   */
   version?: number;
   /**
    * Converts the JSON of an older version. Default: it is decoded with the current schema, which is enough
    * for new fields with defaults. If this throws, or the default would lose a field, the state stays as it is,
-   * and the events of its key wait.
+   * and the events of its key wait. The result is stored once a handler changes it.
    */
   upgrade?: (version: number, json: unknown) => NoInfer<Output<S>>;
+}
+
+/** The state of a key for one handler call. */
+export interface Loaded<State = unknown> {
+  /** The call's own copy of the value. */
+  readonly state: State;
+  /** The JSON that need not be stored, because the next call would get the same value anyway. */
+  readonly unchanged: Json | undefined;
+  /** The stored fields that the schema does not have, and that are written back. */
+  readonly unknown: readonly UnknownField[];
 }
 
 export class StateCodec<State = unknown> {
@@ -38,46 +59,52 @@ export class StateCodec<State = unknown> {
     this.version = options.version ?? 1;
   }
 
-  /** The stored state, or else the initial one. */
-  orInitial(stored: StoredState | undefined): Required<StoredState> {
-    if (stored?.value !== undefined) return { version: stored.version, value: stored.value };
-    const { state, initial } = this.options;
-    return { version: this.version, value: encodeOutput(state, initial(), "state") };
-  }
-
-  decode({ version, value }: Required<StoredState>): State {
-    const { state, upgrade } = this.options;
+  /** Decodes the stored state, or else the initial one. */
+  load(stored: StoredState | undefined): Loaded<State> {
+    const { state: schema, initial, upgrade } = this.options;
+    const { version, value } =
+      stored?.value === undefined
+        ? { version: this.version, value: encodeOutput(schema, initial(), "state") }
+        : { version: stored.version, value: stored.value };
     if (version > this.version) {
       throw new DataError(
         `the state has version ${version}, and this process knows only versions up to ${this.version}`,
       );
     }
-    if (version < this.version && upgrade)
-      value = encodeOutput(state, upgrade(version, copy(value)), "state");
-    const decoded = decode(state, value, "state") as State;
-    if (version < this.version && !upgrade)
-      checkFieldsKept(value, encodeOutput(state, decoded, "state"), "state");
-    return decoded;
+    const state = this.#read(version, value);
+    if (version === this.version && hasSameFields(value, state))
+      return { state, unchanged: value, unknown: [] };
+
+    const known = encodeOutput(schema, state, "state");
+    const [lost] = version < this.version && !upgrade ? findUnknown(schema, value, known) : [];
+    if (lost)
+      throw new DataError(`${textOf(lost.path)} would be lost, so the service needs \`upgrade\``);
+    const unknown = version === this.version ? findKeepable(schema, value, known) : [];
+    // A default or `upgrade` may make up a value, such as an id, which the next call must see too.
+    const isRepeatable = isDeepStrictEqual(this.#read(version, value), state);
+    return { state, unchanged: isRepeatable ? known : undefined, unknown };
   }
 
   /** The JSON to store, or `undefined` if nothing has changed. */
-  encodeChange(state: unknown, before: Required<StoredState>): Json | undefined {
+  encodeChange(state: unknown, { unchanged, unknown }: Loaded): Json | undefined {
     const json = encodeOutput(this.options.state, state, "state");
-    if (before.version === this.version && isDeepStrictEqual(json, before.value)) return undefined;
+    if (isDeepStrictEqual(json, unchanged)) return undefined;
+    if (unknown.length > 0) {
+      addUnknown(json, unknown);
+      // The handler may have chosen a variant that forbids unknown fields.
+      decode(this.options.state, json, "state");
+    }
     const nBytes = Buffer.byteLength(stringify(json));
     if (nBytes > STATE_BYTES_MAX) {
       throw new DataError(`the new state has ${nBytes} bytes; the limit is ${STATE_BYTES_MAX}`);
     }
     return json;
   }
-}
 
-/** Schemas drop unknown fields, so a renamed field would silently get its default. */
-function checkFieldsKept(old: unknown, next: unknown, path: string): void {
-  if (!old || !next || typeof old !== "object" || typeof next !== "object") return;
-  for (const [name, before] of Object.entries(old)) {
-    if (!Object.hasOwn(next, name))
-      throw new DataError(`${path}.${name} would be lost, so the service needs \`upgrade\``);
-    checkFieldsKept(before, Reflect.get(next, name), `${path}.${name}`);
+  #read(version: number, json: Json): State {
+    const { state: schema, upgrade } = this.options;
+    if (version < this.version && upgrade)
+      json = encodeOutput(schema, upgrade(version, copy(json)), "state");
+    return decode(schema, json, "state") as State;
   }
 }

@@ -6,6 +6,8 @@ import { clearTimeout, setTimeout } from "node:timers";
 import { urlToHttpOptions } from "node:url";
 import { type Problem, RequestError, describe } from "./errors.js";
 import { isRecord, parse } from "./json.js";
+import { linkToText } from "./payload.js";
+import type { LeaseResponse } from "./protocol.js";
 import type { Access, Settings } from "./settings.js";
 import { backoffMs, monotonicMs, sleep } from "./time.js";
 
@@ -131,8 +133,8 @@ export class Transport {
 function checkSize(body = ""): void {
   const nBytes = Buffer.byteLength(body);
   if (nBytes <= BODY_BYTES_MAX) return;
-  const detail = `the request has ${nBytes} bytes; the events of one call may take 1 MiB`;
-  throw new RequestError({ detail, status: 413, retry: "never" });
+  const detail = `the request has ${nBytes} bytes; the events of one call may take 1048576 bytes`;
+  throw new RequestError({ detail, status: 413, code: "T0205", retry: "never" });
 }
 
 function isFaultOfNode(error: unknown): boolean {
@@ -189,7 +191,9 @@ function ignore(): void {}
 
 function parseBody(text: string): unknown {
   try {
-    return parse(text);
+    const body = parse(text) as Partial<LeaseResponse> | null;
+    if (body?.lease && body.events) linkToText(body.events, text);
+    return body;
   } catch {
     return undefined;
   }

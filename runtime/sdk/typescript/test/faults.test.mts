@@ -128,7 +128,7 @@ suite("faults", { concurrency: true }, () => {
     node.start(
       service("counter").onBatch(Add, (items) => items.forEach((item) => item.reply(item.data.by))),
     );
-    assert.deepEqual(await node.settled(), ["ack", "retry", "release", "ack"]);
+    assert.deepEqual(await node.settled(), ["ack", "unstorable", "release", "ack"]);
     assert.equal(node.outcomes[1].error, "too large");
   });
 

@@ -111,6 +111,27 @@ test("a new version upgrades the state, to a date and a large integer", async ()
   assert.deepEqual(await node.state(next, "a"), { sum: 2n ** 61n + 5n, at: new Date(1) });
 });
 
+test("bytes are published as they are, and a schema reads JSON of any content type", async () => {
+  const Own = Add.in("bytes");
+  const seen: unknown[] = [];
+  await node.start(
+    service("bytes")
+      .on(Own, ({ by }, cx) => void seen.push(by, cx.payload.toString()))
+      .onAny("bytes", (data) => seen.push(data)),
+  );
+  const [json, headers] = ['{"key": "a", "by": 1.0}', { "content-type": "text/plain" }];
+  for (const event of [
+    { type: "raw.v1", data: new Uint8Array([9, 0, 255]).subarray(1) },
+    { type: "raw.v1", data: new TextEncoder().encode("81").buffer, headers },
+    { type: Own.type, data: Buffer.from(json), headers },
+    { type: Own.type, data: Buffer.from(json) },
+  ]) {
+    await node.publishRaw("bytes", { ...event, key: "a" });
+  }
+  await node.settle();
+  assert.deepEqual(seen, [Buffer.from([0, 255]), Buffer.from("81"), 1, json, 1, json]);
+});
+
 test("a new version without upgrade adds fields and loses none", async () => {
   const Own = Add.in("renames");
   const zero = z.int().default(0);

@@ -157,6 +157,24 @@ slowTest("a handler waits for the late commit or the rollback of an earlier atte
   assert.deepEqual(await effects(), ["rollback"]);
 });
 
+test("the outbox keeps the bytes of a payload and of its key", async (t) => {
+  const copying = ledger().on(Job, (_, cx) => {
+    for (const key of [cx.key, "other"])
+      cx.emitRaw("copies", { type: "copy.v1", key, data: Buffer.from([0, 255]) });
+  });
+  const node = await start(t, [copying]);
+  await node.publish(Job, "", { headers: { "kafka-key-encoding": "hex" } });
+  await node.settle();
+  const copies = (await operate(node, "/v1/topics/copies/events")).events.map((copy: any) => [
+    copy.data_base64,
+    Object.fromEntries(copy.headers)["kafka-key-encoding"],
+  ]);
+  assert.deepEqual(copies, [
+    ["AP8=", "hex"],
+    ["AP8=", undefined],
+  ]);
+});
+
 test("only a transaction that the handler has left intact is acknowledged", async (t) => {
   const ignoring =
     (...statements: string[]) =>

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { type } from "arktype";
-import { event, service } from "tidings";
+import { type Json, type Schema, event, service } from "tidings";
 import { testCx } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
@@ -11,6 +11,7 @@ import { describe } from "../dist/errors.js";
 import { parse, stringify, toJson } from "../dist/json.js";
 import { jsonSchemaOf } from "../dist/json-schema.js";
 import { decode, encodeInput, encodeOutput } from "../dist/schema.js";
+import { StateCodec } from "../dist/state.js";
 import { millis } from "../dist/time.js";
 import { Add, COUNT, Noted } from "./support.mts";
 
@@ -69,6 +70,7 @@ test("values that JSON would change are refused", () => {
     2 ** 53,
     new Map(),
     new Set(),
+    Buffer.alloc(1),
     new Date(NaN),
     [undefined],
     () => {},
@@ -105,6 +107,77 @@ test("a state must read back as it was written", () => {
     encode: (set) => [...set],
   });
   assert.deepEqual(encodeOutput(set, new Set(["a"]), "state"), ["a"]);
+});
+
+test("a coercion makes up no value", () => {
+  const read = (field: z.ZodType, at: Json) =>
+    decode(
+      z.object({ lines: z.array(z.object({ at: field })) }),
+      { lines: [{ at }, { at }] },
+      "data",
+    ).lines[1];
+  for (const field of [z.coerce.date(), z.coerce.number(), z.coerce.string(), z.coerce.boolean()])
+    assert.deepEqual(read(field.optional(), null), {});
+  assert.deepEqual(read(z.coerce.number().default(7), null), { at: 7 });
+  assert.deepEqual(read(z.coerce.date().nullable(), null), { at: null });
+  for (const [field, input] of [
+    [z.coerce.date(), null],
+    [z.coerce.number(), null],
+    [z.coerce.string(), null],
+    [z.array(z.coerce.number()), [null]],
+    [z.coerce.number(), 2n ** 60n + 1n],
+    [z.coerce.date(), "2026-07-01T12:00:00.5"],
+  ] as [z.ZodType, Json][]) {
+    assert.throws(() => read(field, input), /data\.lines\.0\.at/);
+  }
+  // The author has chosen these values.
+  assert.deepEqual(read(z.number().catch(0), null), { at: 0 });
+  const inUtc = z.string().transform((time) => new Date(`${time}Z`));
+  assert.deepEqual(read(inUtc, "1970-01-01T00:00:01"), { at: new Date(1_000) });
+});
+
+test("a state must have no field that its schema would drop", () => {
+  const Count = z.object({ n: z.int() });
+  assert.throws(() => encodeOutput(Count, { n: 1, sum: 5 }, "state"), /state\.sum would be lost/);
+  assert.equal(stringify(encodeOutput(Count, { n: 1, sum: undefined }, "state")), '{"n":1}');
+});
+
+const OPTIONAL_NOTES: Record<string, Schema> = {
+  zod: z.object({ n: z.number(), note: z.string().optional() }),
+  valibot: v.object({ n: v.number(), note: v.optional(v.string()) }),
+  arktype: type({ "+": "delete", n: "number", "note?": "string" }),
+};
+
+for (const [library, state] of Object.entries(OPTIONAL_NOTES)) {
+  test(`${library} keeps a field of a later release, unless it may have been renamed`, () => {
+    const codec = new StateCodec({ state, initial: () => ({ n: 0 }) });
+    const loaded = codec.load({ version: 1, value: { n: 1, note: "", tier: 2n ** 60n } });
+    assert.equal(codec.encodeChange(loaded.state, loaded), undefined);
+    assert.deepEqual(codec.encodeChange({ n: 2 }, loaded), { n: 2, tier: 2n ** 60n });
+    assert.throws(
+      () => codec.load({ version: 1, value: { n: 1, comment: "" } }),
+      /state\.comment would be lost, and state\.note is missing/,
+    );
+  });
+}
+
+test("an unknown field in a list makes its key wait, unless it is null", () => {
+  const codec = new StateCodec({ state: z.array(z.object({ n: z.int() })), initial: () => [] });
+  assert.deepEqual(codec.load({ version: 1, value: [{ n: 1, tier: null }] }).state, [{ n: 1 }]);
+  assert.throws(() => codec.load({ version: 1, value: [{ n: 1, tier: 0 }] }), /is in a list/);
+});
+
+test("a state that was only read is stored only if a value was made up", () => {
+  for (const version of [1, 2]) {
+    const isStored = (label: z.ZodType) => {
+      const state = z.object({ n: z.int(), label });
+      const codec = new StateCodec({ state, initial: () => ({ n: 0 }), version });
+      const loaded = codec.load({ version: 1, value: { n: 1 } });
+      return codec.encodeChange(loaded.state, loaded) !== undefined;
+    };
+    assert.equal(isStored(z.string().default("")), false);
+    assert.equal(isStored(z.string().default(() => crypto.randomUUID())), true);
+  }
 });
 
 test("a schema that throws or is asynchronous says so", () => {

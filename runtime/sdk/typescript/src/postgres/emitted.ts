@@ -7,6 +7,8 @@ import type { LeasedEvent, NewEvent } from "../protocol.js";
 import { millis } from "../time.js";
 
 const ALWAYS_PROPAGATED = ["traceparent", "tracestate", "correlationid"];
+/** These say which bytes the key has at Kafka, so they are inherited together with the key. */
+const OF_KEY = ["kafka-key-encoding", "kafka-key"];
 const RESERVED = ["causationid", "source", "causationrounds"];
 /** An event with this delay repeats on purpose, so its rounds are not counted. */
 const INTENDED_DELAY_MS = 50;
@@ -62,6 +64,8 @@ function headersOf(event: NewEvent, cause: LeasedEvent, plan: Plan, delayMs: num
   if (delayMs < INTENDED_DELAY_MS && header(cause, "causationid"))
     headers.push(["causationrounds", rounds(plan.group, event, cause)]);
   const propagated = [...ALWAYS_PROPAGATED, ...(plan.options.propagate ?? [])];
+  const hasOwn = event.headers?.some(([name]) => OF_KEY.includes(name));
+  if (event.key && event.key === cause.key && !hasOwn) propagated.push(...OF_KEY);
   const missing = new Set(propagated.map((name) => name.toLowerCase()));
   for (const [name, value] of event.headers ?? []) {
     if (RESERVED.includes(name.toLowerCase()))

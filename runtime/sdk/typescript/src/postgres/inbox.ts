@@ -213,7 +213,7 @@ export class InboxCall implements Work {
         outcomes.set(event, outcome);
       } catch (error) {
         const reason = `a node would refuse the result of the handler: ${describe(error)}`;
-        outcomes.set(event, failed(host, event, "dead_letter", reason));
+        outcomes.set(event, failed(host, event, "unstorable", reason));
       }
     }
     return { emitted: emitted.flat(), replies };

@@ -8,10 +8,11 @@ import * as sqlstate from "./sqlstate.js";
 
 /** JSON travels as text, because each driver converts a parameter of the type json in its own way. */
 export const INSERT = `
-  insert into tidings.outbox (id, topic, type, key, data, headers, deliver_at)
-  select id, topic, type, key, data::json, headers::json, deliver_at
+  insert into tidings.outbox (id, topic, type, key, data, binary_data, headers, deliver_at)
+  select id, topic, type, key, data::json, decode(data_base64, 'base64'), headers::json, deliver_at
   from json_to_recordset($1::text::json) as event (
-    id text, topic text, type text, key text, data text, headers text, deliver_at timestamptz)`;
+    id text, topic text, type text, key text, data text, data_base64 text, headers text,
+    deliver_at timestamptz)`;
 /** Two statements see the same id only in one transaction, which the caller has not ended in between. */
 const TRANSACTION_ID = "pg_current_xact_id()::text";
 const INSERT_WITHIN = `${INSERT} where ${TRANSACTION_ID} = $2 returning true`;
@@ -26,7 +27,7 @@ const EVENT_FIXED_BYTES = 28;
 const HEADER_FIXED_BYTES = 4;
 
 export interface Row extends Omit<NewEvent, "data" | "headers"> {
-  data: string;
+  data: string | undefined;
   headers: string | undefined;
 }
 
@@ -48,8 +49,9 @@ export async function write(within: PgClient | undefined, rows: Row[]): Promise<
 export function toRows(events: readonly NewEvent[]): Row[] {
   let nBytes = 0;
   const rows = events.map((event) => {
-    const data = stringify(event.data);
-    nBytes += checkEnvelope(event) + Buffer.byteLength(data);
+    const data = event.data === undefined ? undefined : stringify(event.data);
+    nBytes += checkEnvelope(event) + Buffer.byteLength(data ?? "");
+    nBytes += Buffer.byteLength(event.data_base64 ?? "", "base64");
     const headers = event.headers && JSON.stringify(Object.fromEntries(event.headers));
     return { ...event, data, headers };
   });

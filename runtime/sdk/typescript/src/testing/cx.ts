@@ -4,7 +4,7 @@ import type { HasDb, StateCx } from "../cx.js";
 import { Delivery, type Host } from "../delivery.js";
 import { type DataOf, type EventType, newEventId } from "../event.js";
 import { defaultLogger } from "../log.js";
-import { decode } from "../schema.js";
+import { dataOf } from "../payload.js";
 
 type Settable =
   | "state"
@@ -45,7 +45,7 @@ class TestDelivery extends Delivery implements TestCx<unknown, {}> {
   emitted<E extends EventType>({ topic, type, data }: E): DataOf<E>[] {
     const events =
       this.effects.emit?.filter((event) => event.topic === topic && event.type === type) ?? [];
-    return events.map((event) => decode(data, event.data, "data"));
+    return events.map((event) => dataOf({ data: null, ...event }, data) as DataOf<E>);
   }
 
   get timers() {

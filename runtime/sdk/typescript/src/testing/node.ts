@@ -6,8 +6,8 @@ import type { DataOf, EventType } from "../event.js";
 import { Instance, type ServicesAnd, splitArguments } from "../instance.js";
 import { type Json, stringify } from "../json.js";
 import { type Logger, defaultLogger } from "../log.js";
+import { dataOf, isTombstone } from "../payload.js";
 import { type StoredEvent, route } from "../protocol.js";
-import { decode } from "../schema.js";
 import type { AnyService } from "../service.js";
 import type { ClientOptions } from "../settings.js";
 import { type Duration, endsWithin, millis } from "../time.js";
@@ -99,7 +99,7 @@ export class TestNode extends Client implements AsyncDisposable {
       });
       if (!page?.events.length) return found;
       for (const event of page.events) {
-        if (event.type === type) found.push(decode(data, event.data, "data"));
+        if (event.type === type && !isTombstone(event)) found.push(dataOf(event, data));
       }
       from = route`&from=${page.next}`;
     }

@@ -1,0 +1,129 @@
+// The fields of a stored state that its schema does not read, and that the next change would lose.
+//
+// Such a field has either been renamed, or a later release has added it. If the stored state also lacks a field of the
+// schema, it may have been renamed, and no handler must see the default in its place. Otherwise the field is written
+// back as it was, which lets an older release run beside a newer one, or after it.
+
+import { DataError } from "./errors.js";
+import { type Json, type Path, at, copy, isRecord, put, stringify } from "./json.js";
+import { type Schema, decode, encodeOutput, tryValidate } from "./schema.js";
+
+export interface UnknownField {
+  readonly path: Path;
+  readonly value: Json;
+}
+
+/** A text that no state has. */
+const PROBE = "tidings probes this field";
+
+/** Whether a decoded value has exactly the fields of its JSON. Then there is nothing to look for. */
+export function hasSameFields(json: Json, decoded: unknown): boolean {
+  if (typeof json !== "object" || json === null) return true;
+  if (Array.isArray(json))
+    return Array.isArray(decoded) && json.every((item, i) => hasSameFields(item, decoded[i]));
+  if (!isRecord(decoded)) return false;
+  let nFields = 0;
+  for (const name in json) {
+    if (decoded[name] === undefined || !hasSameFields(json[name]!, decoded[name])) return false;
+    nFields += 1;
+  }
+  return nFields === Object.keys(decoded).length;
+}
+
+/** The ignored fields of `stored`. `known` is the JSON that the schema writes for that state. */
+export function findUnknown(schema: Schema, stored: Json, known: Json): UnknownField[] {
+  const byName = Map.groupBy(fieldsNotIn(stored, known, []), (path) => path.at(-1));
+  const ignored = [...byName.values()].filter((paths) => !areRead(schema, stored, paths));
+  return ignored.flat().map((path) => ({ path, value: at(stored, path) as Json }));
+}
+
+/** As {@link findUnknown}. Throws a `DataError` unless a handler may run and the fields can be written back. */
+export function findKeepable(schema: Schema, stored: Json, known: Json): UnknownField[] {
+  const unknown = findUnknown(schema, stored, known);
+  if (unknown.length === 0) return unknown;
+  const [defaulted] = fieldsNotIn(known, stored, []);
+  const absent = absentFields(schema, stored);
+  return unknown.filter(({ path, value }) => {
+    // An optional field is often absent, so it counts only in the object of an unknown field.
+    const missing = absent.get(JSON.stringify(path.slice(0, -1))) ?? defaulted;
+    if (missing) {
+      throw new DataError(
+        `${textOf(path)} would be lost, and ${textOf(missing)} is missing; to rename a field, raise \`version\` and convert it in \`upgrade\``,
+      );
+    }
+    // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.
+    const isInList = path.some((step) => typeof step === "number");
+    if (isInList && value !== null) {
+      throw new DataError(
+        `${textOf(path)} would be lost, because this version does not know it and it is in a list`,
+      );
+    }
+    return !isInList;
+  });
+}
+
+/** Adds the fields to the JSON of a new state. A field ends with its object. */
+export function addUnknown(json: Json, unknown: readonly UnknownField[]): void {
+  for (const { path, value } of unknown) {
+    if (isRecord(at(json, path.slice(0, -1))) && at(json, path) === undefined)
+      put(json, path, value);
+  }
+}
+
+export function textOf(path: Path): string {
+  return ["state", ...path].join(".");
+}
+
+/** The outermost fields of one value that another value lacks. */
+function* fieldsNotIn(own: unknown, other: unknown, path: Path): Generator<Path> {
+  if (Array.isArray(own) && Array.isArray(other)) {
+    for (const [index, item] of own.entries())
+      yield* fieldsNotIn(item, other[index], [...path, index]);
+  } else if (isRecord(own) && isRecord(other)) {
+    for (const [name, value] of Object.entries(own)) {
+      if (Object.hasOwn(other, name)) yield* fieldsNotIn(value, other[name], [...path, name]);
+      else yield [...path, name];
+    }
+  }
+}
+
+/** Whether the schema reads fields that it does not write. It then refuses or repeats a strange value in them. */
+function areRead(schema: Schema, stored: Json, paths: Path[]): boolean {
+  const probing = copy(stored);
+  for (const path of paths) put(probing, path, [[PROBE]]);
+  try {
+    const state = decode(schema, probing, "state");
+    return stringify(encodeOutput(schema, state, "state")).includes(PROBE);
+  } catch {
+    return true;
+  }
+}
+
+/**
+ * A field that the schema looks for and does not find, by the path of its object. Standard Schema does not list the
+ * fields of a schema, so this watches a validation.
+ */
+function absentFields(schema: Schema, stored: Json): Map<string, Path> {
+  const absent = new Map<string, Path>();
+  const watch = (json: Json, path: Path): unknown => {
+    if (typeof json !== "object" || json === null) return json;
+    if (Array.isArray(json)) return json.map((item, index) => watch(item, [...path, index]));
+    const fields = Object.entries(json).map(([name, it]) => [name, watch(it, [...path, name])]);
+    const note = (target: object, name: string | symbol) => {
+      if (typeof name === "string" && !(name in target) && name !== "then")
+        absent.set(JSON.stringify(path), [...path, name]);
+    };
+    return new Proxy(Object.fromEntries(fields), {
+      get(target, name) {
+        note(target, name);
+        return Reflect.get(target, name);
+      },
+      has(target, name) {
+        note(target, name);
+        return Reflect.has(target, name);
+      },
+    });
+  };
+  tryValidate(schema, watch(stored, []));
+  return absent;
+}
