@@ -19,6 +19,7 @@ mod operations;
 mod scheduled;
 mod shared;
 mod state;
+mod values;
 
 /// Makes a module with a test for each language out of each function, such as `cases_of_one_process::python`.
 macro_rules! in_each_language {

@@ -64,16 +64,19 @@ pub(super) fn a_rate_limit_holds_across_processes(it: &Deployment) {
 }
 
 /// The canary converts the state from euros to cents. The old version must neither read that state, nor skip the
-/// canary's type, nor stop.
+/// canary's type, nor stop. A review changes only the account of `ann`, so the key that it has only read goes on.
 pub(super) fn a_withdrawn_canary_stops_only_its_own_type_and_state(language: Language) {
     let it = Deployment::on_one_node(language);
     let _blue = it.start(["blue"]);
-    it.handle("accounts", [deposit("in-euros", "ann", 5)]);
+    it.handle("accounts", [deposit("in-euros", "ann", 5), deposit("before", "cyd", 1)]);
     let [mut canary] = it.start(["canary"]);
-    it.handle("accounts", [event("review.v1", "review-1", "ann")]);
+    let reading = event("review.v1", "reading", "cyd");
+    it.handle("accounts", [event("review.v1", "review-1", "ann"), reading]);
     let account = it.account("ann");
-    assert_eq!((&account["state"], number(&account["version"])), (&json!({"balance": 500}), 2));
+    assert_eq!((&account["state"], number(&account["version"])), (&json!({"balance": 501}), 2));
     assert!(canary.terminate().success());
+    it.handle("accounts", [deposit("after", "cyd", 2)]);
+    assert_eq!(it.account("cyd")["state"]["balance"], 3);
 
     it.publish("accounts", [deposit("in-cents", "ann", 7), event("review.v1", "review-2", "bob")]);
     it.publish_series(0..20);
@@ -84,7 +87,7 @@ pub(super) fn a_withdrawn_canary_stops_only_its_own_type_and_state(language: Lan
     assert_eq!(it.check_series(20), 0);
     assert_eq!(processes_of(&it, "review-"), ["canary"; 2]);
     assert_eq!(processes_of(&it, "in-cents"), ["canary"]);
-    assert_eq!(it.account("ann")["state"]["balance"], 507);
+    assert_eq!(it.account("ann")["state"]["balance"], 508);
 }
 
 /// A job has only three attempts, a few milliseconds apart.

@@ -127,7 +127,67 @@ const accounts = service("accounts", {
   .cron("interest", "0 2 * FEB MON#5", { zone: "Asia/Tokyo" }, (tick, cx) => {
     cx.state.balance += tick.name.length;
   });
-if (NAME === "canary") accounts.on(Review, work);
+if (NAME === "canary") {
+  accounts.on(Review, (review, cx) => {
+    if (review.key === "ann") cx.state.balance += 1;
+    return work(review, cx);
+  });
+}
+
+const Entry = event({
+  topic: "ledger",
+  type: "entry.v1",
+  key: "key",
+  data: Action,
+  jsonSchema: false,
+});
+const Line = z.object({
+  text: z.string().default(""),
+  fragile_out: z
+    .int()
+    .nullable()
+    .transform((euros) => euros && euros * 100),
+});
+const Ledger = z.object({
+  cents: z.int().default(0),
+  owner: z.object({ name: z.string().default(""), phone: z.string().optional() }),
+  lines: z.array(Line),
+});
+
+const ledger = service("ledger", {
+  state: Ledger,
+  initial: () => ({ cents: 0, owner: { name: "" }, lines: [] }),
+  onMaxAttempts: "pause_key",
+}).on(Entry, async (entry, cx) => {
+  await work(entry, cx);
+  cx.state.cents += 1;
+  if (entry.action === "grow")
+    cx.state.lines.push({ text: "x".repeat(300_000), fragile_out: null });
+  if (entry.action === "keep_fragile") cx.state.lines.push({ text: "", fragile_out: 500 });
+  if (entry.action === "emit_nan")
+    cx.emitRaw("copies", { type: "measured.v1", data: { ratio: NaN } });
+});
+
+const Row = event({
+  topic: "rows",
+  type: "row.v1",
+  key: "key",
+  data: Keyed.extend({ n_copies: z.int() }),
+});
+const Watched = event({ topic: "rows", type: "watched.v1", key: null, data: Keyed.nullable() });
+
+const mirror = service("mirror")
+  .on(Row, async (row, cx) => {
+    await work(row, cx);
+    for (let n = 0; n < row.n_copies; n++)
+      cx.emitRaw("copies", { type: "copied.v1", key: row.key, data: Buffer.alloc(10_000) });
+  })
+  .on(Watched, (watched, cx) => note(cx.eventId, watched ? "value" : "tombstone"))
+  .onAny("rows", (data, cx) => {
+    note(cx.eventId, Buffer.isBuffer(data) ? "bytes" : "json");
+    for (const key of [cx.key, "other"])
+      cx.emitRaw("copies", { type: "copied.v1", key, data: cx.payload });
+  });
 
 const audit = service("audit").onAny("orders.*", work);
 const newcomer = service("newcomer", { from: "latest" }).onAny("news", work);
@@ -171,4 +231,4 @@ async function call(client: Client): Promise<void> {
 
 if (NAME === "caller") await call(new Client());
 else if (NAME === "canceller") await cancel(new Client());
-else await run(jobs, accounts, audit, newcomer, cache, limited);
+else await run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited);

@@ -8,7 +8,7 @@ import sys
 from contextvars import ContextVar
 from datetime import timedelta
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 import tidings
 from tidings import Cx, Limit, Retry, Service
@@ -175,8 +175,78 @@ async def interest(tick: tidings.Tick, cx: Cx[Account]) -> None:
 if NAME == "canary":
 
     @accounts.on
-    async def review(_: Review, cx: Cx[Account]) -> None:
+    async def review(event: Review, cx: Cx[Account]) -> None:
+        cx.state.balance += event.key == "ann"
         await work(cx)
+
+
+class Entry(tidings.Event, topic="ledger", type="entry.v1", key="key", schema=False):
+    key: str
+    action: str
+
+
+class Owner(BaseModel):
+    name: str = ""
+    phone: str | None = None
+
+
+class Line(BaseModel):
+    text: str = ""
+    fragile: int | None = Field(default=None, serialization_alias="fragile_out")
+
+
+class Ledger(BaseModel):
+    cents: int = 0
+    owner: Owner = Owner()
+    lines: list[Line] = []
+
+
+ledger = Service("ledger", state=Ledger)
+
+
+@ledger.on(on_max_attempts="pause_key")
+async def enter(entry: Entry, cx: Cx[Ledger]) -> None:
+    await work(cx)
+    cx.state.cents += 1
+    match entry.action:
+        case "grow":
+            cx.state.lines.append(Line(text="x" * 300_000))
+        case "keep_fragile":
+            cx.state.lines.append(Line(fragile=500))
+        case "emit_nan":
+            cx.emit(tidings.RawEvent("copies", "measured.v1", {"ratio": float("nan")}))
+
+
+class Row(tidings.Event, topic="rows", type="row.v1", key="key"):
+    key: str
+    n_copies: int
+
+
+class Watched(tidings.Event, topic="rows", type="watched.v1", key="key"):
+    key: str
+
+
+mirror = Service("mirror")
+
+
+@mirror.on
+async def fan_out(row: Row, cx: Cx) -> None:
+    await work(cx)
+    for _ in range(row.n_copies):
+        cx.emit(tidings.RawEvent("copies", "copied.v1", bytes(10_000), row.key))
+
+
+@mirror.on
+async def watch(watched: Watched | None, cx: Cx) -> None:
+    note(cx.event_id, "value" if watched else "tombstone")
+
+
+@mirror.on_any("rows")
+async def copy(event: tidings.AnyEvent, cx: Cx) -> None:
+    is_json = not cx.header("content-type") and event.payload.startswith(b"{")
+    note(cx.event_id, "json" if is_json else "bytes")
+    for key in (cx.key, "other"):
+        cx.emit(tidings.RawEvent("copies", "copied.v1", event.payload, key))
 
 
 audit = Service("audit")
@@ -229,4 +299,4 @@ elif NAME == "canceller":
     with tidings.Client() as client:
         cancel(client)
 else:
-    tidings.run(jobs, accounts, audit, newcomer, cache, limited)
+    tidings.run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited)

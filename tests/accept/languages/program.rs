@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
-use tidings::codec::Json;
+use tidings::codec::{DecodeError, EncodeError, Json};
 use tidings::prelude::*;
 
 use crate::Journal;
@@ -23,6 +23,8 @@ pub(crate) fn add_to(node: Node) -> Node {
         _ => node.service(|| Accounts::<1>),
     };
     node.service(|| Jobs)
+        .service(|| Ledgers)
+        .service(|| Mirror)
         .service(|| Audit)
         .service(|| Newcomer)
         .service(|| Cache)
@@ -248,8 +250,145 @@ impl<const VERSION: u32> Accounts<VERSION> {
         Ok(())
     }
 
-    async fn review(&mut self, _: &mut Account, _: Review, cx: &mut Cx) -> Handled {
+    async fn review(&mut self, account: &mut Account, review: Review, cx: &mut Cx) -> Handled {
+        account.balance += i64::from(review.key == "ann");
         work(cx).await
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "ledger", type = "entry.v1", key = key)]
+struct Entry {
+    key: String,
+    action: String,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "copies", type = "measured.v1", unordered)]
+struct Measured {
+    ratio: f64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Ledger {
+    cents: u64,
+    owner: Owner,
+    lines: Vec<Line>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Owner {
+    name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    phone: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Line {
+    text: String,
+    #[serde(rename(serialize = "fragile_out"))]
+    fragile: Option<u64>,
+}
+
+struct Ledgers;
+
+impl Service for Ledgers {
+    const GROUP: &'static str = "ledger";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::enter).on_max_attempts(PauseKey)
+    }
+}
+
+impl Stateful for Ledgers {
+    type State = Ledger;
+}
+
+impl Ledgers {
+    async fn enter(&mut self, ledger: &mut Ledger, entry: Entry, cx: &mut Cx) -> Handled {
+        work(cx).await?;
+        ledger.cents += 1;
+        match entry.action.as_str() {
+            "grow" => ledger.lines.push(Line { text: "x".repeat(300_000), fragile: None }),
+            "keep_fragile" => ledger.lines.push(Line { text: String::new(), fragile: Some(500) }),
+            "emit_nan" => cx.emit(Measured { ratio: f64::NAN }),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "rows", type = "row.v1", key = key)]
+struct Row {
+    key: String,
+    n_copies: usize,
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "rows", type = "watched.v1", key = key)]
+struct Watched {
+    key: String,
+}
+
+struct Copied {
+    key: String,
+    payload: Vec<u8>,
+}
+
+impl Event for Copied {
+    const TOPIC: &'static str = "copies";
+    const TYPE: &'static str = "copied.v1";
+
+    fn key(&self) -> impl std::fmt::Display {
+        &self.key
+    }
+
+    fn encode(&self, target: &mut Vec<u8>) -> Result<(), EncodeError> {
+        target.extend(&self.payload);
+        Ok(())
+    }
+
+    fn decode(payload: &[u8]) -> Result<Self, DecodeError> {
+        Ok(Self { key: String::new(), payload: payload.to_vec() })
+    }
+}
+
+struct Mirror;
+
+impl Service for Mirror {
+    const GROUP: &'static str = "mirror";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::fan_out).on(Self::watch).on_any("rows", Self::copy)
+    }
+}
+
+impl Mirror {
+    async fn fan_out(&mut self, row: Row, cx: &mut Cx) -> Handled {
+        work(cx).await?;
+        for _ in 0..row.n_copies {
+            cx.emit(Copied { key: row.key.clone(), payload: vec![0; 10_000] });
+        }
+        Ok(())
+    }
+
+    async fn watch(&mut self, watched: Option<Watched>, cx: &mut Cx) -> Handled {
+        note(cx.event_id(), if watched.is_some() { "value" } else { "tombstone" });
+        Ok(())
+    }
+
+    async fn copy(&mut self, event: AnyEvent, cx: &mut Cx) -> Handled {
+        let is_json =
+            cx.header("content-type").is_none() && event.json::<serde_json::Value>().is_ok();
+        note(cx.event_id(), if is_json { "json" } else { "bytes" });
+        for key in [String::from_utf8(cx.key().to_vec())?, "other".to_owned()] {
+            cx.emit(Copied { key, payload: event.payload().to_vec() });
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
-use super::{handlers, hosts, operations, scheduled, state};
+use super::{handlers, hosts, operations, scheduled, state, values};
 
 type Case = (&'static str, fn(&Deployment));
 
@@ -29,6 +29,12 @@ const ONE_PROCESS: &[Case] = cases![
     scheduled::a_program_cancels_only_its_own_scheduled_event,
     hosts::a_context_variable_stays_in_its_call,
     hosts::the_service_and_its_client_follow_a_rotated_secret,
+    values::a_renamed_field_makes_its_key_wait,
+    values::a_field_of_a_later_release_survives_a_rollback,
+    values::an_unstorable_result_pauses_the_key_of_a_ledger,
+    values::a_fan_out_above_the_limit_is_a_dead_letter_at_once,
+    values::only_handlers_that_ask_for_tombstones_get_them,
+    values::a_copy_keeps_the_bytes_of_its_payload_and_of_its_key,
     state::only_successes_change_the_state,
     state::timers_fire_unless_they_are_cancelled,
     state::state_can_be_deleted_or_expire,
