@@ -21,7 +21,7 @@ class Total(BaseModel):
     cents: int = 0
 
 
-# Raise the version with each change of Total, and convert older states with `upgrade`.
+# A new field of Total needs a default. For other changes, raise the version and write `upgrade`.
 totals = tidings.Service("my-service", state=Total, version=1)
 
 
