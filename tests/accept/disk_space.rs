@@ -3,6 +3,8 @@
 //! At first the other services must go on. Afterwards the node must start again, and the command that its status
 //! names must lead out.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use tidings_types::limits::BALLAST_BYTES;
 
@@ -109,6 +111,70 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
     );
 }
 
+/// Three services were down until their topic had used up its share. One of them returns with a loop that emits
+/// without end. It must not fill the disk, nor take the room that the other two need for their backlogs.
+#[test]
+#[ignore = "acceptance"]
+fn services_work_off_a_full_topic_to_which_they_emit() {
+    let (disk, mut node) = (SmallDisk::with_mib(150), Node::new());
+    node.data = disk.join("data");
+    node.start(test_node("pages", node.folder.path()));
+    let small = SmallNode { node, disk, size_mib: 150 };
+    let node = &small.node;
+    let group = |name: &str| node.json(&format!("/v1/groups/{name}"));
+    for name in ["indexer", "copier"] {
+        eventually(secs(60), || node.try_run(&format!("group pause {name}")));
+    }
+    let text = noise(700_000);
+    let page = |number: u64| json!({ "type": "page.scanned.v1", "key": number.to_string(), "data": { "number": number, "text": text } });
+    let is_refused = |number| {
+        let error = node.post_events("pages", [page(number)]).err();
+        error.is_some_and(|error| format!("{error:?}").contains("T0135"))
+    };
+    small.disk.fill(60 << 20);
+    (0..1_000).find(|&number| is_refused(number)).unwrap();
+    let n_pages = number(&node.json("/v1/topics/pages")["end"]);
+
+    node.run("group resume copier");
+    eventually(secs(120), || {
+        let (problem, error) =
+            (small.problem("disk_share_used_up"), group("copier")["last_error"].to_string());
+        let is_named = problem.as_ref().is_some_and(|it| it.contains("to full topics: copier"));
+        (is_named && error.contains("its share of the disk")).then_some(()).ok_or((problem, error))
+    });
+
+    node.run("group resume indexer");
+    becomes(secs(120), 0, || number(&group("indexer")["lag"]));
+
+    // The libraries for Python and TypeScript emit like this consumer.
+    let post = |path: &str, body: Value| -> Value {
+        let response = node.post(path, "application/json", body.to_string()).unwrap();
+        response.json().unwrap()
+    };
+    let mut unhandled: BTreeSet<_> = (0..n_pages).collect();
+    eventually(secs(120), || {
+        let request = json!({ "topics": ["pages"], "types": ["page.scanned.v1"], "max_events": 16, "wait_ms": 100, "plan": { "from": "earliest" } });
+        let lease = post("/v1/groups/counter/lease", request);
+        let mut outcomes = Vec::new();
+        for event in lease["events"].as_array().into_iter().flatten() {
+            unhandled.remove(&number(&event["offset"]));
+            let emit = json!([{ "topic": "pages", "type": "page.counted.v1", "data": 1 }]);
+            outcomes.push(json!({ "topic": "pages", "offset": event["offset"], "outcome": "ack", "emit": emit }));
+        }
+        if let Some(id) = lease["lease"].as_str() {
+            post(&format!("/v1/leases/{id}"), json!({ "outcomes": outcomes }));
+        }
+        unhandled.is_empty().then_some(()).ok_or(unhandled.len())
+    });
+
+    wait_until(secs(60), || is_refused(0));
+    assert_eq!(
+        (group("copier")["dead_letters"].take(), small.problem("disk_full")),
+        (json!(0), None)
+    );
+    node.publish("a neighbour").unwrap();
+}
+
 mod slow {
     use super::*;
 
@@ -153,18 +219,10 @@ mod slow {
                 let refused =
                     eventually(secs(60), || small.node.publish_all("t", [&event]).err().ok_or(()));
                 assert_contains(&refused, "T0135");
-                // The handler has a single attempt, and must not use it. A purge may still free some space.
-                eventually(secs(60), || {
-                    drop(small.node.post_events("t", [&event]));
-                    small.node.post_events("loads", [load(0, 0)]).unwrap();
-                    let group = small.node.json("/v1/groups/hoard");
-                    assert_eq!(group["dead_letters"], 0);
-                    group["last_error"]
-                        .to_string()
-                        .contains("its share of the disk")
-                        .then_some(())
-                        .ok_or(group)
-                });
+                // The handler schedules an event for the full topic.
+                small.node.post_events("loads", [load(0, 0)]).unwrap();
+                becomes(secs(60), 0, || number(&small.node.json("/v1/groups/hoard")["lag"]));
+                assert_eq!(small.node.json("/v1/groups/hoard")["dead_letters"], 0);
                 small.assert_way_out(holder, command);
             }
         }

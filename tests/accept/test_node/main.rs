@@ -14,6 +14,7 @@ mod dispatch;
 mod greedy;
 mod ledger;
 mod marks;
+mod pages;
 mod parcels;
 
 #[expect(clippy::print_stdout, reason = "it is written as users write their programs")]
@@ -89,6 +90,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "profiles" => node.service(|| Profiles).routes(profile_routes),
         "orders" => add_orders(node),
         "hoard" => node.service(|| Hoard).service(|| Profiles).routes(profile_routes),
+        "pages" => node.service(|| pages::Indexer).service(|| pages::Copier),
         "archive" => node.service(move || Archive(handled.clone())),
         "archive-and-former" => node.service(move || Archive(handled.clone())).service(|| Former),
         "carts" if std::env::var_os("CARTS_RETIRED").is_some() => node,

@@ -47,6 +47,10 @@ impl SimDisk {
         &self.memory
     }
 
+    pub(crate) fn n_free_bytes(&self) -> u64 {
+        self.memory.free_bytes().expect("a memory disk always knows its free space")
+    }
+
     /// Events that became durable since the last call.
     pub(crate) fn take_durable(&self) -> Vec<u64> {
         std::mem::take(&mut *lock(&self.synced))

@@ -83,6 +83,13 @@ impl Handlers {
     }
 }
 
+/// Another program takes most of the space of all disks, until the groups have worked off their backlogs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shortage {
+    pub(crate) start_us: u64,
+    pub(crate) free_bytes: u64,
+}
+
 /// Plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -122,6 +129,7 @@ pub struct Plan {
     pub(crate) compacts: bool,
     /// Whether the operator erases keys.
     pub(crate) erases: bool,
+    pub(crate) shortage: Option<Shortage>,
     /// Workers per group and node.
     pub(crate) n_workers: u32,
     pub(crate) handlers: Handlers,
@@ -177,11 +185,19 @@ impl Plan {
             _ => plan,
         };
         let plan = if plan.is_served() && rng.percent(40) { plan.stateful(rng) } else { plan };
-        match rng.below(100) {
+        let plan = match rng.below(100) {
             0..35 if plan.is_steady => plan.healing(rng),
             80.. => plan.with_defect(rng),
             _ => plan,
-        }
+        };
+        let has_shortage = matches!(seed % 6, 0 | 1 | 3) && plan.is_served() && !plan.is_steady;
+        if has_shortage { plan.with_shortage(rng) } else { plan }
+    }
+
+    fn with_shortage(self, rng: &mut SimRng) -> Self {
+        let start_us = rng.between(self.load_us / 3, self.load_us / 10 * 9);
+        let free_bytes = rng.between(256, 2_048) << 20;
+        Self { shortage: Some(Shortage { start_us, free_bytes }), ..self }
     }
 
     fn with_defect(mut self, rng: &mut SimRng) -> Self {
@@ -245,7 +261,7 @@ impl Plan {
         let sizes = [96 << 10, 96 << 10, 128 << 10, 256 << 10];
         let n_instances = rng.pick(&[0, 0, 0, 1, 2, 3]).unwrap_or_default();
         let n_topics = rng.between(2, 3) as u32;
-        // Handlers of the first group emit to the last topic, so the group must not read it.
+        // Handlers of the first group emit to the last topic, which it does not read. Only a shortage adds cycles.
         let groups = match rng.below(10) {
             0 => Vec::new(),
             1..5 => vec![(0..n_topics - 1).collect()],
@@ -278,6 +294,7 @@ impl Plan {
             compacts,
             // Half of these seeds also compact.
             erases: matches!(seed % 10, 2 | 5),
+            shortage: None,
             n_workers: rng.between(1, 3) as u32,
             handlers: Handlers::random(rng),
             workload: Workload::random(rng, load_us),
@@ -373,6 +390,7 @@ impl Plan {
             retention: Retention::FOREVER,
             compacts: false,
             erases: false,
+            shortage: None,
             n_workers: 2,
             handlers: Handlers::default(),
             workload: Workload::plain(),

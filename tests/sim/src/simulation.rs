@@ -8,6 +8,8 @@ mod crash;
 
 mod disk_damage;
 
+mod disk_shares;
+
 mod drive;
 
 mod duplicates;
@@ -66,6 +68,7 @@ pub(crate) use admin::Admin;
 pub(crate) use publish::Calls;
 
 use admin::AdminRequest;
+use disk_shares::DiskShortage;
 use duplicates::ChosenIds;
 use erasures::Erasures;
 use gaps::StoredEvents;
@@ -111,6 +114,7 @@ pub(crate) struct Simulation {
     memberships: BTreeMap<GroupId, (u64, Vec<(NodeId, Incarnation)>)>,
     n_emitted: u32,
     chosen_ids: ChosenIds,
+    shortage: DiskShortage,
     erasures: Erasures,
     stored_events: StoredEvents,
     scheduled: ScheduledEvents,
@@ -182,6 +186,7 @@ impl Simulation {
             memberships: BTreeMap::new(),
             n_emitted: 0,
             chosen_ids: ChosenIds::default(),
+            shortage: DiskShortage::default(),
             erasures: Erasures::default(),
             stored_events: StoredEvents::new(),
             scheduled: ScheduledEvents::default(),

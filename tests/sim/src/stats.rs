@@ -108,6 +108,12 @@ counts! {
     expiries,
     /// Timers that were cancelled after they had fired.
     skipped_timers,
+    /// Handler calls that emitted to a topic which had used up its share of the disk.
+    emits_at_share,
+    /// Handler calls that had to wait, because their group had emitted too much to such topics.
+    emits_without_room,
+    /// Runs with emits at a share, in which all groups worked off their backlogs before there was space again (I45).
+    backlogs_at_share,
     /// Dead letters at the end of runs.
     dead_letters,
     /// Service instances that were admitted.

@@ -3,12 +3,17 @@
 //! The share follows the space that is still free. So a lone holder can use most of a disk, the largest holder
 //! stops growing first, and smaller holders keep room. Network switches share their buffers by this rule, which
 //! is known as dynamic thresholds.
+//!
+//! A full topic stops its publishers. Its backlog can only be deleted after handlers have settled it, and handlers
+//! emit events. So each group has an *overdraft*: room of its own for the events that it emits to full topics. A
+//! group that emits without end uses up only its own overdraft, and the other groups still work off their backlogs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{GroupId, TopicId};
+use crate::name::GroupName;
 
 /// A smaller holder is stopped only by a full disk.
 const SHARE_BYTES_MIN: u64 = 4 << 20;
@@ -16,11 +21,55 @@ const SHARE_BYTES_MIN: u64 = 4 << 20;
 const FREE_FRACTION: u64 = 8;
 /// A large holder also leaves these bytes, for the writes that are on their way when it is stopped.
 const MARGIN_BYTES: u64 = 64 << 20;
+/// The overdraft of a group on a full disk. These bytes go to the prepared segments of the log.
+const OVERDRAFT_BYTES_MIN: u64 = 1 << 20;
 
 /// The bytes up to which a holder may grow, if the disk has `spare_bytes` beyond its reserve.
 pub fn share_bytes(spare_bytes: u64) -> u64 {
     let of_large_disk = spare_bytes.saturating_sub(MARGIN_BYTES).saturating_mul(FREE_FRACTION);
     of_large_disk.max(spare_bytes).max(SHARE_BYTES_MIN)
+}
+
+/// The limits that follow from the spare space of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShareLimits {
+    /// The bytes up to which a holder may grow.
+    pub share_bytes: u64,
+    /// The bytes that a group may emit to full topics. The spare space shrinks while the group emits, so the group
+    /// leaves at least as much as it has taken.
+    pub overdraft_bytes: u64,
+    pub is_disk_full: bool,
+}
+
+impl ShareLimits {
+    /// The limits for a disk that has `spare_bytes` beyond its reserve.
+    pub fn of_spare(spare_bytes: u64) -> Self {
+        Self {
+            share_bytes: share_bytes(spare_bytes),
+            overdraft_bytes: spare_bytes.max(OVERDRAFT_BYTES_MIN),
+            is_disk_full: spare_bytes == 0,
+        }
+    }
+}
+
+/// How much of its overdraft a group has used. The order is persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Overdraft {
+    /// The second half is only for handler calls that make a backlog smaller. So the repaired version of a service
+    /// can work off the events with which its faulty version has filled a topic.
+    HalfUsed,
+    UsedUp,
+}
+
+/// The events that one handler call has emitted, and the event that it has handled.
+#[derive(Clone, Copy, Debug)]
+pub struct Emission<'a> {
+    pub group: &'a str,
+    /// The uncompressed size of all emitted events.
+    pub n_bytes: usize,
+    pub cause_topic: TopicId,
+    /// The uncompressed size of the handled event.
+    pub cause_bytes: usize,
 }
 
 /// Data that has a share of its own. The order is persisted.
@@ -43,6 +92,8 @@ pub struct DiskShares {
     pub share_bytes: u64,
     /// The holders that have used up their share.
     pub used_up: BTreeSet<Holder>,
+    /// The groups that have used at least half of their overdraft.
+    pub overdrafts: BTreeMap<GroupName, Overdraft>,
     /// No majority of the disks has spare space.
     pub is_disk_full: bool,
 }
@@ -53,5 +104,17 @@ impl DiskShares {
     pub fn may_grow(&self, holder: Holder) -> bool {
         !self.used_up.contains(&holder)
             && (!self.is_disk_full || matches!(holder, Holder::Events(_)))
+    }
+
+    /// Whether the overdraft of its group lets a handler call emit to full topics.
+    pub fn may_overdraw(&self, emission: &Emission<'_>) -> bool {
+        match self.overdrafts.get(emission.group) {
+            None => true,
+            Some(Overdraft::HalfUsed) => {
+                self.used_up.contains(&Holder::Events(emission.cause_topic))
+                    && emission.n_bytes <= emission.cause_bytes / 2
+            }
+            Some(Overdraft::UsedUp) => false,
+        }
     }
 }

@@ -133,12 +133,14 @@ impl Emitted {
         (group, cause): (&GroupName, &LeasedEvent),
         (publisher, caller): (&RawPublisher, &Caller),
     ) -> Result<Vec<Bytes>, Problem> {
+        let n_bytes = self.sections.values().map(RecordsBuilder::n_bytes).sum();
+        let emission = cause.delivery.emission(group.as_str(), n_bytes);
         let mut sealed = Vec::new();
         for ((name, is_scheduled), section) in self.sections {
             let topic = publisher.topic_on_behalf_of(&name, caller.credential()).await?;
             // A reaction to a dead letter is not repeated, so its events would be lost.
             if cause.delivery.given_up.is_none()
-                && let Err(refused) = publisher.check_room(topic, is_scheduled)
+                && let Err(refused) = publisher.check_emission(topic, is_scheduled, &emission)
             {
                 let detail = format!("cannot emit an event to {name}: {refused}");
                 let code = error_codes::find(PublishError::from(refused).code());

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use serde::Serialize;
+use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
+use tidings_types::disk_share::Emission;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
@@ -211,19 +213,25 @@ impl Emitted {
     }
 
     /// Finishes the sections. Creates topics that do not exist, and registers the schemas of new types.
-    pub(crate) async fn seal(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
-        self.seal_checking(publisher, true).await
+    pub(crate) async fn seal(
+        self,
+        context: &ServiceContext,
+        cause: &Delivery,
+    ) -> Result<Vec<Bytes>, Failure> {
+        let n_bytes = self.sections.iter().map(|section| section.builder.n_bytes()).sum();
+        let emission = cause.emission(context.group(), n_bytes);
+        self.seal_checking(context.publisher(), Some(emission)).await
     }
 
     /// As [`Emitted::seal`], also for topics without room: a reaction is not repeated, so its events would be lost.
     pub(crate) async fn seal_reaction(self, publisher: &Publisher) -> Result<Vec<Bytes>, Failure> {
-        self.seal_checking(publisher, false).await
+        self.seal_checking(publisher, None).await
     }
 
     async fn seal_checking(
         self,
         publisher: &Publisher,
-        needs_room: bool,
+        emission: Option<Emission<'_>>,
     ) -> Result<Vec<Bytes>, Failure> {
         if let Some(problem) = self.problem {
             return Err(Failure::unstorable(problem));
@@ -234,7 +242,10 @@ impl Emitted {
             for other in &section.other_types {
                 publisher.topic_of(other).await?;
             }
-            if needs_room && let Err(refused) = publisher.check_room(topic, section.is_scheduled) {
+            if let Some(emission) = &emission
+                && let Err(refused) =
+                    publisher.check_emission(topic, section.is_scheduled, emission)
+            {
                 let why =
                     format!("cannot emit an event to {}: {refused}", section.first_type.topic);
                 return Err(Failure::without_room(why));

@@ -14,6 +14,7 @@ use tidings_core::stored::StoredEvent;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish;
+use tidings_types::disk_share::Emission;
 use tidings_types::effect::Refused;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
@@ -323,8 +324,13 @@ impl Publisher {
         self.node.wall_ms()
     }
 
-    pub(crate) fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
-        self.node.check_room(topic, is_scheduled)
+    pub(crate) fn check_emission(
+        &self,
+        topic: TopicId,
+        is_scheduled: bool,
+        emission: &Emission<'_>,
+    ) -> Result<(), Refused> {
+        self.node.check_emission(topic, is_scheduled, emission)
     }
 
     /// The topic of an event type. The first call creates the topic and registers the schema.

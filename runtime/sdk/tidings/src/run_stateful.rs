@@ -96,7 +96,9 @@ async fn handle<S: Stateful, E: Event>(
         edit_timers(&mut row, &mut cx, worker_context)
     });
     let result = match changed {
-        Ok(()) => commit((&row, &seen), cx.emitted, worker_context, events).await,
+        Ok(()) => {
+            commit((&row, &seen), cx.emitted, &cx.metadata.delivery, worker_context, events).await
+        }
         Err(failure) => Err(failure),
     };
     let result =
@@ -120,10 +122,11 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
 async fn commit(
     (row, seen): (&Row, &Row),
     emitted: Emitted,
+    delivery: &Delivery,
     worker_context: &WorkerContext,
     events: &WorkerEvents,
 ) -> Result<DeliveryResult, Failure> {
-    let sections = emitted.seal(worker_context.context.publisher()).await?;
+    let sections = emitted.seal(&worker_context.context, delivery).await?;
     let n_bytes = row.n_bytes() + emitted_bytes(&sections);
     if TRANSACTION_BYTES_MAX < n_bytes {
         return Err(Failure::unstorable(format!(

@@ -128,7 +128,7 @@ impl WorkerContext {
     ) -> DeliveryResult {
         let sealed = match handled {
             Ok(()) if emitted.is_unused() => return DeliveryResult::Done,
-            Ok(()) => emitted.seal(self.context.publisher()).await,
+            Ok(()) => emitted.seal(&self.context, delivery).await,
             Err(failure) => Err(failure),
         };
         match sealed {

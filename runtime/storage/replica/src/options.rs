@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tidings_types::disk_share::ShareLimits;
 use tidings_types::id::NodeId;
 use tidings_types::limits::{
     SHARD_UNCOMMITTED_BYTES_MAX, STORE_BUFFER_BYTES_MAX, STORE_FLUSH_BYTES, TAIL_PINNED_BYTES_MAX,
@@ -43,6 +44,8 @@ pub struct ReplicaOptions {
     /// With this many bytes in the write buffer, a follower refuses entries. From half of it on, a leader slows
     /// down the writers of many rows. At least twice `flush_bytes`.
     pub buffer_bytes_max: usize,
+    /// The limits for a disk with these spare bytes. A simulation scales them down to the size of its events.
+    pub share_limits: fn(u64) -> ShareLimits,
 }
 
 /// Heartbeat and election timeouts.
@@ -97,6 +100,7 @@ impl ReplicaOptions {
             version_max: ClusterVersion::NEWEST,
             flush_bytes,
             buffer_bytes_max,
+            share_limits: ShareLimits::of_spare,
         }
     }
 

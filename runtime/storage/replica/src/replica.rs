@@ -23,7 +23,7 @@ use raft::eraftpb::{Entry, EntryType};
 use tidings_log::{DiskSpace, Persisted, Reader, TailCut};
 use tidings_state_machine::StateMachine;
 use tidings_store::Store;
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_share::{DiskShares, ShareLimits};
 use tidings_types::effect::{CommandReply, Effect};
 use tidings_types::id::{NodeId, Token};
 use tidings_types::limits::TICK;
@@ -72,6 +72,7 @@ pub struct Replica {
     shares_due: (Duration, u64),
     /// No other shares are proposed until these are applied or lost.
     proposed_shares: Option<DiskShares>,
+    share_limits: fn(u64) -> ShareLimits,
     checkpoints: CheckpointSchedule,
     flushes: FlushSchedule,
     archive: ArchiveSchedule,
@@ -127,6 +128,7 @@ impl Replica {
             majority: DiskHealth::default(),
             shares_due: Default::default(),
             proposed_shares: None,
+            share_limits: options.share_limits,
             checkpoints,
             flushes: FlushSchedule::new(options.flush_bytes),
             archive: ArchiveSchedule::default(),

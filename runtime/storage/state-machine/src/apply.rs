@@ -268,6 +268,7 @@ fn emit_records(
     if let Some((offset, json)) = reply::parse(records) {
         return state.set_answer(group, (records.topic, offset), Answer::Replied(json));
     }
+    state.charge_overdraft(group, records);
     let duplicates = if records.is_scheduled() {
         scheduled::add_without_duplicates(state, (records, Some(group)), effects)
     } else {

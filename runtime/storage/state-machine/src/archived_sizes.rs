@@ -46,7 +46,8 @@ impl StateMachine {
     }
 
     /// Takes a measured size, unless more events were purged meanwhile.
-    pub(crate) fn shrink_topic(&mut self, &ArchivedSize { topic, end, ref parts }: &ArchivedSize) {
+    pub(crate) fn shrink_topic(&mut self, size: &ArchivedSize) {
+        let &ArchivedSize { topic, end, ref parts } = size;
         let purged = self.purge_points.get(self.purged).and_then(|point| point.end_of(topic));
         let Some(purged) = purged.filter(|purged| purged.offset == end) else { return };
         let Some(topic) = self.topics.get_mut(topic).filter(|it| it.start < end) else { return };
@@ -57,11 +58,14 @@ impl StateMachine {
         let n_events = sum_from(topic.start, |size| size.n_events);
         topic.n_removed = end.since(topic.start).saturating_sub(n_events);
         let bytes_from = |offset| sum_from(offset, |size| size.stored_bytes);
+        let bytes_before = topic.spans.n_bytes();
         topic.spans.shrink(topic.start, (end, purged.n_bytes), bytes_from);
+        let freed_bytes = bytes_before.saturating_sub(topic.spans.n_bytes());
         // Without gaps, the known sizes are exact.
         if 0 < topic.n_removed {
             let bytes_from = |offset| sum_from(offset, |size| size.uncompressed_bytes);
             topic.spans.set_uncompressed(topic.start, end, bytes_from);
         }
+        self.repay_overdrafts(size.topic, freed_bytes);
     }
 }

@@ -105,7 +105,11 @@ fn a_tick_stays_due_while_the_disk_is_full() {
     let mut state = with_schedule();
     let (tick, full) = (
         next_tick(&state),
-        DiskShares { is_disk_full: true, used_up: [Holder::Events(TOPIC)].into(), share_bytes: 0 },
+        DiskShares {
+            is_disk_full: true,
+            used_up: [Holder::Events(TOPIC)].into(),
+            ..DiskShares::default()
+        },
     );
     command(&mut state, Command::SetDiskShares(full)).unwrap();
     assert_eq!(command(&mut state, tick.clone()), Err(Refused::DiskFull));

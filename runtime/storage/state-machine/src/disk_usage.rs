@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tidings_types::disk_share::{DiskShares, Holder, share_bytes};
+use tidings_types::disk_share::{DiskShares, Holder, ShareLimits, share_bytes};
 use tidings_types::id::GroupId;
 use tidings_types::name::CredentialName;
 
@@ -56,19 +56,26 @@ impl StateMachine {
         &self.disk_shares
     }
 
-    /// The decision for a disk with these spare bytes, if it differs from the current decision. A holder that was
+    /// The decision for a disk with these limits, if it differs from the current decision. A holder that was
     /// stopped continues at seven eighths of its share, so that the decision does not flap.
-    pub fn due_disk_shares(&self, spare_bytes: u64) -> Option<DiskShares> {
-        let (current, share_bytes) = (&self.disk_shares, share_bytes(spare_bytes));
+    pub fn due_disk_shares(&self, limits: ShareLimits) -> Option<DiskShares> {
+        let ShareLimits { share_bytes, overdraft_bytes, is_disk_full } = limits;
+        let current = &self.disk_shares;
         let used_up = self.charged_usage().filter_map(|(holder, n_bytes)| {
             let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
             (share_bytes - slack <= n_bytes).then_some(holder)
         });
-        let due =
-            DiskShares { share_bytes, used_up: used_up.collect(), is_disk_full: spare_bytes == 0 };
+        let due = DiskShares {
+            share_bytes,
+            used_up: used_up.collect(),
+            overdrafts: self.due_overdrafts(overdraft_bytes),
+            is_disk_full,
+        };
         // Errors name the share, so it must not be far from the truth.
         let has_moved = current.share_bytes / 4 < current.share_bytes.abs_diff(share_bytes);
-        let differs = (&due.used_up, due.is_disk_full) != (&current.used_up, current.is_disk_full);
+        let differs = due.used_up != current.used_up
+            || due.overdrafts != current.overdrafts
+            || due.is_disk_full != current.is_disk_full;
         (differs || has_moved && !due.used_up.is_empty()).then_some(due)
     }
 

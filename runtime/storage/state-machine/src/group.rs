@@ -20,6 +20,7 @@ use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
+use crate::overdraft::Balances;
 use crate::quota::Quota;
 use crate::subscription::Subscription;
 use crate::topics::Topics;
@@ -67,6 +68,8 @@ pub(crate) struct Group {
     pub(crate) state: Option<StateTotals>,
     /// The limit that an operator has set for the state. The leader enforces it.
     pub(crate) state_bytes_max: Option<u64>,
+    /// What it has emitted to full topics.
+    pub(crate) balances: Balances,
     /// The positions on topics that a pattern no longer reaches, or that a stateful group no longer reads. A new
     /// subscription continues there, so that no event is handled twice.
     pub(crate) left_topics: BTreeMap<TopicId, Cursor>,
@@ -94,6 +97,7 @@ impl Group {
             idle_since_ms: now_ms,
             state: None,
             state_bytes_max: None,
+            balances: Balances::default(),
             left_topics: BTreeMap::new(),
             handles_own_events: false,
         }

@@ -84,6 +84,8 @@ mod archived_sizes;
 
 mod disk_usage;
 
+mod overdraft;
+
 mod requests;
 
 mod wipes;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use tidings_types::credential::{Credential, Permissions, Verifier};
+use tidings_types::disk_share::ShareLimits;
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::{Command, CredentialChange, DeclaredTypes, GroupStart};
 use tidings_types::limits::SCHEMA_BYTES_MAX;
@@ -108,7 +109,7 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
     };
     (0..5).for_each(|number| create(&mut state, "noise", number).unwrap());
     create(&mut state, "quiet", 0).unwrap();
-    let shares = state.due_disk_shares(40 << 20).unwrap();
+    let shares = state.due_disk_shares(ShareLimits::of_spare(40 << 20)).unwrap();
     let owners = shares.used_up.iter().map(|&it| state.share_owner(it).unwrap().as_str());
     assert_eq!(owners.collect::<Vec<_>>(), ["noise"; 5]);
     command(&mut state, Command::SetDiskShares(shares)).unwrap();

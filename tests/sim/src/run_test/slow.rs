@@ -77,6 +77,8 @@ fn every_situation_occurs() {
         ("closings", stats.closings, 2),
         ("counted_crashes", stats.counted_crashes, 20),
         ("erased_events", stats.erased_events, 50),
+        ("emits_at_share", stats.emits_at_share, 50),
+        ("backlogs_at_share", stats.backlogs_at_share, 3),
         ("wipes", stats.wipes, 10),
     ];
     let rare: Vec<_> = counts.iter().filter(|(_, n, n_min)| n < n_min).collect();

@@ -127,6 +127,7 @@ impl Simulation {
     /// Sends the next request, unless one is in flight.
     pub(crate) fn operate(&mut self) {
         self.after(50 * MS, SimEvent::Operate);
+        self.measure_disks();
         self.request_checkpoint();
         self.check_progress();
         self.operate_groups();

@@ -19,6 +19,7 @@ use tidings_types::sync::ByteGate;
 
 use crate::event_queue::{ProcessEvent, SimEvent};
 use crate::node::{Exit, Running, Store};
+use crate::simulation::disk_shares::scaled_limits;
 use crate::simulation::{MS, SECOND, Simulation};
 
 const CLUSTER: ClusterId = ClusterId::new([7; 16]);
@@ -116,6 +117,8 @@ impl Simulation {
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let mut options = tidings_log::LogOptions::small(self.plan.segment_bytes);
         options.tail_bytes_max = self.plan.tail_bytes_max;
+        // With a reserve, the log measures its spare space.
+        options.free_bytes_kept = u64::from(self.plan.shortage.is_some());
         options.first_voters.clone_from(&node.voters);
         let opened = tidings_log::open(disk, options, fresh)?;
         let tidings_log::OpenedLog {
@@ -133,7 +136,10 @@ impl Simulation {
         let retention = self.plan.retention;
         let options = ReplicaOptions::new(node, seed);
         let (flush_bytes, buffer_bytes_max) = (self.plan.flush_bytes, self.plan.buffer_bytes_max());
+        let share_limits =
+            if self.plan.shortage.is_some() { scaled_limits } else { options.share_limits };
         let options = ReplicaOptions {
+            share_limits,
             uncommitted_bytes_max,
             retention,
             wipe_within: WIPE_WITHIN,

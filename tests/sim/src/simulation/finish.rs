@@ -34,6 +34,8 @@ impl Simulation {
         // At the lowest rate limit, the backlog of a busy run takes longer than any recovery.
         let has_rate_limit = self.plan.workload.limit.per_second.is_some();
         let drain_us = if has_rate_limit { 2 * DRAIN_US } else { DRAIN_US };
+        // After a shortage, the work is finished twice: before and after the disks get their space back.
+        let drain_us = if self.plan.shortage.is_some() { 2 * drain_us } else { drain_us };
         let drain_us = drain_us + if is_closing { CLOSING_US } else { 0 };
         match unfinished {
             None if self.may_fork => self.is_done = true,
@@ -67,6 +69,9 @@ impl Simulation {
             if is_searching && !self.node(at).is_gone {
                 return Some(format!("{} has not found the leader", self.id(at)));
             }
+        }
+        if let Some(backlog) = self.unworked_backlog(leader) {
+            return Some(backlog);
         }
         if self.stats.acked < self.plan.acknowledged_min {
             // Too few acknowledged calls prove little, for example because there was no leader.
@@ -127,7 +132,7 @@ impl Simulation {
     }
 
     /// Describes the lag of a group, if there is one.
-    fn undelivered(&self, leader: usize) -> Option<String> {
+    pub(crate) fn undelivered(&self, leader: usize) -> Option<String> {
         let replica = self.node(leader).replica()?;
         if self.plan.is_served() {
             for group in replica.state().groups() {

@@ -233,7 +233,8 @@ impl Simulation {
 
     /// Ends the fault of a full disk, and lets the writer prepare a segment.
     pub(crate) fn free_space(&mut self, at: usize) {
-        self.with_disk(at, |disk| disk.set_free_bytes(u64::MAX / 2));
+        self.with_disk(at, |disk| disk.set_free_bytes(self.free_bytes()));
+        self.measure_disks();
         if let Some(store) = self.node_mut(at).store_mut()
             && store.writer.prepare().is_err()
         {
@@ -242,7 +243,7 @@ impl Simulation {
         self.start_write(at);
     }
 
-    fn with_disk(&mut self, at: usize, change: impl FnOnce(&tidings_log::MemoryDisk)) {
+    fn with_disk(&self, at: usize, change: impl FnOnce(&tidings_log::MemoryDisk)) {
         if let Some(disk) = &self.node(at).disk {
             change(disk.memory());
         }
@@ -256,7 +257,7 @@ impl Simulation {
         for at in 0..self.nodes.len() {
             self.with_disk(at, |disk| {
                 disk.heal();
-                disk.set_free_bytes(u64::MAX / 2);
+                disk.set_free_bytes(self.free_bytes());
             });
             let now_us = self.now_us;
             let node = self.node_mut(at);

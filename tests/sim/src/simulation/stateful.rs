@@ -169,7 +169,8 @@ impl Simulation {
 
     /// While the disks are full, a leader drops the outcomes that make a row larger.
     pub(crate) fn invalidate_without_room(&mut self, at: usize) {
-        let may_be_full = self.plan.is_stateful && 0 < self.stats.disk_errors;
+        let may_be_full =
+            self.plan.is_stateful && (self.stats.disk_errors > 0 || self.plan.shortage.is_some());
         let Some(running) = self.running_mut(at).filter(|_| may_be_full) else { return };
         let leads = running.store.as_ref().is_some_and(|store| store.leads);
         if leads

@@ -90,7 +90,8 @@ impl Simulation {
     fn react(&mut self, at: usize, key: WorkerKey) {
         let is_emitter = self.admin.groups().first() == Some(&key.0);
         let emits = is_emitter && self.rng.percent(50);
-        let emitted = emits.then(|| self.unanswered_event(None).1).into_iter().collect();
+        let emitted: Vec<_> = emits.then(|| self.unanswered_event(None).1).into_iter().collect();
+        emitted.iter().for_each(|section| self.count_emitted(section));
         self.finish_event(at, key, DeliveryResult::Reacted(emitted));
     }
 
@@ -187,7 +188,7 @@ impl Simulation {
         let handlers = self.plan.handlers;
         let roll = self.rng.below(1_000);
         if self.is_calm {
-            return (HandlerEnding::Returns(DeliveryResult::Done), takes);
+            return (HandlerEnding::Returns(self.succeed(at, group, delivery)), takes);
         }
         if 0 < handlers.kill && delivery.offset.get() % OFFSETS_PER_KILLER == 3 {
             return (HandlerEnding::EndsProcess, takes);
@@ -228,9 +229,9 @@ impl Simulation {
         if roll < bound && self.admin.groups().first() == Some(&group) {
             let later_ms = self.rng.percent(30).then(|| self.later_ms());
             let (_, section) = self.unanswered_event(later_ms);
-            return (HandlerEnding::Returns(DeliveryResult::DoneEmitting(vec![section])), takes);
+            return (HandlerEnding::Returns(self.emit(at, delivery, section)), takes);
         }
-        (HandlerEnding::Returns(DeliveryResult::Done), takes)
+        (HandlerEnding::Returns(self.succeed(at, group, delivery)), takes)
     }
 
     /// Result of a failed attempt: a retry or a dead letter.
@@ -252,8 +253,16 @@ impl Simulation {
     /// Creates a section with one new event for the last topic, to be published at `later_ms` if that
     /// is given.
     pub(crate) fn unanswered_event(&mut self, later_ms: Option<u64>) -> (u64, bytes::Bytes) {
+        self.unanswered_event_for(topic_id(self.plan.n_topics - 1), later_ms)
+    }
+
+    /// As [`Self::unanswered_event`], for the topic with this id.
+    pub(crate) fn unanswered_event_for(
+        &mut self,
+        topic: u32,
+        later_ms: Option<u64>,
+    ) -> (u64, bytes::Bytes) {
         let (event, key) = (self.calls.event(), self.rng.below(self.plan.n_keys));
-        let topic = topic_id(self.plan.n_topics - 1);
         let (id, key_text) = (format!("event-{event}"), key_text(key));
         let n_filler_max = if event.is_multiple_of(4) { 1_000 } else { 100 };
         let content = payload::encode(event, key, self.rng.below(n_filler_max) as usize);

@@ -5,7 +5,7 @@ use thiserror::Error;
 use crate::cell::{CellConflict, ForeignKey};
 use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
-use crate::disk_share::{DiskShares, Holder};
+use crate::disk_share::{DiskShares, Emission, Holder};
 use crate::erasure::ALL_ERASURES_BYTES_MAX;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
@@ -244,6 +244,19 @@ impl DiskShares {
             false if self.is_disk_full => Err(Refused::DiskFull),
             false => Err(Refused::DiskShareUsedUp { share_bytes: self.share_bytes }),
         }
+    }
+
+    /// Checks that a topic may get the events, or the scheduled events, that a handler has emitted.
+    pub fn check_emission(
+        &self,
+        topic: TopicId,
+        is_scheduled: bool,
+        emission: &Emission<'_>,
+    ) -> Result<(), Refused> {
+        if self.may_overdraw(emission) {
+            return Ok(());
+        }
+        self.check_topic(topic, is_scheduled)
     }
 }
 

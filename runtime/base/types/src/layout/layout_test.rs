@@ -16,7 +16,7 @@ use super::records::{Records, RecordsBuilder};
 use super::scheduled::{ScheduleKey, ScheduledRef};
 use super::transaction::Transaction;
 use crate::credential::Verifier;
-use crate::disk_share::{DiskShares, Holder};
+use crate::disk_share::{DiskShares, Holder, Overdraft};
 use crate::event::NewEvent;
 use crate::filter::{EventFilter, EventFilters};
 use crate::id::InstanceNonce;
@@ -271,7 +271,8 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
             .prop_map(|(group, n_bytes)| Command::SetStateLimit { group, n_bytes }),
         (group(), any::<(u64, bool)>()).prop_map(|(group, (share_bytes, is_disk_full))| {
             let used_up = [Holder::State(group)].into();
-            Command::SetDiskShares(DiskShares { share_bytes, used_up, is_disk_full })
+            let overdrafts = [(GroupName::new("ledger").unwrap(), Overdraft::HalfUsed)].into();
+            Command::SetDiskShares(DiskShares { share_bytes, used_up, overdrafts, is_disk_full })
         }),
     ]
 }

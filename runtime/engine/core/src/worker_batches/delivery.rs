@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use tidings_types::disk_share::Emission;
 use tidings_types::id::TopicId;
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::DeadReason;
@@ -44,6 +45,16 @@ impl Delivery {
     /// The position by which users know the event. [`Self::offset`] is its place in the log.
     pub fn position(&self) -> EventPosition {
         self.event.position(self.offset)
+    }
+
+    /// Describes the events of `n_bytes` that the handler of this delivery has emitted.
+    pub fn emission<'a>(&self, group: &'a str, n_bytes: usize) -> Emission<'a> {
+        Emission {
+            group,
+            n_bytes,
+            cause_topic: self.topic,
+            cause_bytes: self.event.encoded_bytes(),
+        }
     }
 
     /// The fencing token, which grows whenever the event may have moved to another process.

@@ -15,6 +15,7 @@ use tidings_core::producer::refuse;
 use tidings_core::stored::StoredEvent;
 use tidings_types::backoff::Backoff;
 use tidings_types::credential::Forbidden;
+use tidings_types::disk_share::Emission;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Refused};
 use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
@@ -324,7 +325,20 @@ impl RawPublisher {
     /// # Errors
     /// If they have used up their quota or their share of the disk.
     pub fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
-        self.inner.shared.topics.check_room(topic, is_scheduled)
+        self.inner.shared.topics.check_room(topic, is_scheduled, None)
+    }
+
+    /// As [`Self::check_room`], for the events of a handler, which may also use the overdraft of their group.
+    ///
+    /// # Errors
+    /// If they have used up their quota, or both their share of the disk and the overdraft.
+    pub fn check_emission(
+        &self,
+        topic: TopicId,
+        is_scheduled: bool,
+        emission: &Emission<'_>,
+    ) -> Result<(), Refused> {
+        self.inner.shared.topics.check_room(topic, is_scheduled, Some(emission))
     }
 
     /// Writes a new id for an event of this wall time into the buffer.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
-use tidings_types::disk_share::DiskShares;
+use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
 use tidings_types::id::TopicId;
 use tidings_types::name::{TopicName, TopicSource};
@@ -107,8 +107,13 @@ impl TopicTable {
         self.publishers.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
     }
 
-    /// Checks that a topic takes further events, or further scheduled events.
-    pub(crate) fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+    /// Checks that a topic takes further events, or further scheduled events. `emission` is `None` for a publisher.
+    pub(crate) fn check_room(
+        &self,
+        topic: TopicId,
+        is_scheduled: bool,
+        emission: Option<&Emission<'_>>,
+    ) -> Result<(), Refused> {
         if !is_scheduled && !self.is_any_share_used_up.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -116,7 +121,10 @@ impl TopicTable {
         if is_scheduled && full_schedules.contains(&topic) {
             return Err(Refused::ScheduleFull);
         }
-        shares.check_topic(topic, is_scheduled)
+        match emission {
+            Some(emission) => shares.check_emission(topic, is_scheduled, emission),
+            None => shares.check_topic(topic, is_scheduled),
+        }
     }
 
     /// This is cheap if nothing has changed.

@@ -135,16 +135,34 @@ pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
                 " All topics that the credential {owner} has created under its prefix have this share together."
             );
         }
+        if matches!(holder, Holder::Events(_) | Holder::Scheduled(_)) {
+            problem.detail += &overdrawn_groups(state);
+        }
         Some(problem)
     };
     used_up.into_iter().filter_map(describe).collect()
 }
 
+/// A sentence about the groups whose handlers wait instead of emitting to full topics, if there are any.
+fn overdrawn_groups(state: &StateMachine) -> String {
+    let overdrafts = &state.disk_shares().overdrafts;
+    if overdrafts.is_empty() {
+        return String::new();
+    }
+    let names: Vec<_> = overdrafts.keys().take(HOLDERS_MAX).map(|name| name.as_str()).collect();
+    format!(
+        " Handlers of these groups wait, because they have emitted too much to full topics: {}{}.",
+        names.join(", "),
+        if overdrafts.len() > names.len() { ", and others" } else { "" }
+    )
+}
+
 fn used_up_share(holding: &Holding, share_bytes: u64) -> ProblemInfo {
     let (consequence, group) = match holding.holder {
-        Holder::Events(_) | Holder::Scheduled(_) => {
-            ("Publishers of such events get an error, and handlers that emit them wait", None)
-        }
+        Holder::Events(_) | Holder::Scheduled(_) => (
+            "Publishers of such events get an error, and handlers emit them within the overdraft of their group",
+            None,
+        ),
         Holder::State(_) => ("Events wait if they make a state larger", Some(&holding.name)),
         Holder::DeadLetters(_) => {
             ("Events wait instead of becoming dead letters", Some(&holding.name))

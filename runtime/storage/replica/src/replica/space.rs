@@ -87,7 +87,8 @@ impl Replica {
         self.shares_due = (now + SHARES_CHECK_INTERVAL, log_bytes + SHARES_CHECK_BYTES);
         self.majority = self.consensus.majority_health();
         if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk_shares()) {
-            self.proposed_shares = self.state().due_disk_shares(self.majority.spare_bytes);
+            let limits = (self.share_limits)(self.majority.spare_bytes);
+            self.proposed_shares = self.state().due_disk_shares(limits);
             if let Some(shares) = self.proposed_shares.clone() {
                 self.proposals.admit_own(Command::SetDiskShares(shares), now);
             }

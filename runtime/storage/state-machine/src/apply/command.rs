@@ -132,7 +132,7 @@ fn execute(
             Ok(CommandReply::Done)
         }
         Command::SetDiskShares(shares) => {
-            state.disk_shares = shares;
+            state.set_disk_shares(shares);
             Ok(CommandReply::Done)
         }
         Command::Seek { group, topic, to, dead_letters, keeps_state } => {

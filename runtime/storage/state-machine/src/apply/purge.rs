@@ -26,6 +26,9 @@ pub(super) fn trim(state: &mut StateMachine, retention: &Retention, effects: &mu
         }
     }
     expired.iter().for_each(|(&topic, expired)| topics.move_start(topic, expired.end));
+    for (&topic, expired) in &expired {
+        state.repay_overdrafts(topic, expired.n_bytes);
+    }
     effects.extend((!expired.is_empty()).then_some(Effect::RetentionChanged));
 }
 

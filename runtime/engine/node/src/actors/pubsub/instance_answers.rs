@@ -105,10 +105,13 @@ fn view(
     };
     let may_publish =
         |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_publish(name));
+    let may_use =
+        |topic: &_| state.topic_name(*topic).is_some_and(|name| permissions.may_use(name));
     let mut disk_shares = state.disk_shares().clone();
     disk_shares
         .used_up
-        .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_publish(id)));
+        .retain(|it| matches!(it, Holder::Events(id) | Holder::Scheduled(id) if may_use(id)));
+    disk_shares.overdrafts.retain(|group, _| permissions.may_join(group));
     let mut cell = state.cell_settings();
     cell.iter_mut().for_each(|it| it.topics.retain(|name| permissions.may_use(name)));
     ClusterView {

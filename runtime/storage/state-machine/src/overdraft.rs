@@ -1,0 +1,96 @@
+//! The [overdrafts](tidings_types::disk_share) of groups: the bytes that they have emitted to full topics.
+//!
+//! When retention deletes events of a full topic, the groups that have settled them may emit these bytes again. So a
+//! handler that emits as much as it handles gets through a backlog that is larger than the free space.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use tidings_types::disk_share::{DiskShares, Holder, Overdraft};
+use tidings_types::id::{GroupId, TopicId};
+use tidings_types::layout::records::Records;
+use tidings_types::name::GroupName;
+
+use crate::group::group_mut;
+use crate::state::StateMachine;
+
+/// The full topics that a group tells apart. Further topics are counted together with the last of them.
+const BALANCES_MAX: usize = 16;
+
+/// For each full topic, the bytes that a group has added, less the bytes that it has helped to delete.
+///
+/// A balance ends when its topic has room again. A negative balance ends too, because publishers then take that space.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Balances(BTreeMap<TopicId, i64>);
+
+impl Balances {
+    /// The part of its overdraft that the group uses.
+    fn n_bytes(&self) -> u64 {
+        let sum = self.0.values().copied().fold(0, i64::saturating_add);
+        sum.try_into().unwrap_or(0)
+    }
+
+    fn of(&mut self, topic: TopicId) -> &mut i64 {
+        let has_place = self.0.len() < BALANCES_MAX || self.0.contains_key(&topic);
+        let last = self.0.keys().next_back().copied().unwrap_or(topic);
+        self.0.entry(if has_place { topic } else { last }).or_default()
+    }
+}
+
+impl StateMachine {
+    /// Counts a section that a group has emitted towards its overdraft, if the topic is full.
+    pub(crate) fn charge_overdraft(&mut self, group: GroupId, records: &Records) {
+        if self.disk_shares.check_topic(records.topic, records.is_scheduled()).is_ok() {
+            return;
+        }
+        let Ok(group) = group_mut(&mut self.groups, group) else { return };
+        // The store does not compress scheduled events.
+        let n_bytes =
+            if records.is_scheduled() { records.n_bytes() } else { records.stored_bytes() };
+        let balance = group.balances.of(records.topic);
+        *balance = balance.saturating_add_unsigned(n_bytes as u64);
+    }
+
+    /// Divides the bytes that a full topic has lost among those of its groups that use their overdraft.
+    pub(crate) fn repay_overdrafts(&mut self, topic: TopicId, freed_bytes: u64) {
+        if !self.disk_shares.used_up.contains(&Holder::Events(topic)) {
+            return;
+        }
+        let is_debtor =
+            |id: &GroupId| self.groups.get(id).is_some_and(|group| group.balances.n_bytes() > 0);
+        let debtors: Vec<GroupId> = self.readers.of(topic).filter(is_debtor).collect();
+        for &id in &debtors {
+            let balances = &mut group_mut(&mut self.groups, id).expect("just listed").balances;
+            let repaid_bytes = (freed_bytes / debtors.len() as u64).min(balances.n_bytes());
+            let balance = balances.of(topic);
+            *balance = balance.saturating_sub_unsigned(repaid_bytes);
+        }
+    }
+
+    /// Takes the leader's decision, and ends the balances of the topics that have room again.
+    pub(crate) fn set_disk_shares(&mut self, shares: DiskShares) {
+        for group in self.groups.values_mut().filter(|group| !group.balances.0.is_empty()) {
+            let balances = &mut Arc::make_mut(group).balances;
+            balances.0.retain(|&topic, _| shares.check_topic(topic, true).is_err());
+        }
+        self.disk_shares = shares;
+    }
+
+    /// The groups that have used at least half of an overdraft of this size. A group that was stopped continues at
+    /// seven eighths of its limit, so that the decision does not flap.
+    pub(crate) fn due_overdrafts(&self, overdraft_bytes: u64) -> BTreeMap<GroupName, Overdraft> {
+        let levels =
+            [(Overdraft::UsedUp, overdraft_bytes), (Overdraft::HalfUsed, overdraft_bytes / 2)];
+        let mut due = BTreeMap::new();
+        for group in self.groups.values().filter(|group| group.balances.n_bytes() > 0) {
+            let current = self.disk_shares.overdrafts.get(&group.name).copied();
+            let reached = levels.into_iter().find(|&(level, limit)| {
+                let slack = if current >= Some(level) { limit / 8 } else { 0 };
+                group.balances.n_bytes() >= limit - slack
+            });
+            due.extend(reached.map(|(level, _)| (group.name.clone(), level)));
+        }
+        due
+    }
+}

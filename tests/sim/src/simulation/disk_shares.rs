@@ -1,0 +1,142 @@
+//! Disks that run short of space, so that topics use up their shares while the first group emits to them.
+//!
+//! I45: the groups work off their backlogs before the disks get their space back. Only a group that has used up room
+//! of its own may wait for that space.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tidings_core::worker_batches::{Delivery, DeliveryResult};
+use tidings_types::disk_share::{DiskShares, Holder, ShareLimits};
+use tidings_types::id::GroupId;
+use tidings_types::layout::acks::FailureClass;
+use tidings_types::layout::records::Records;
+
+use crate::plan::{STATEFUL_GROUP, group_name, topic_id};
+use crate::simulation::Simulation;
+
+/// The free space of a disk without a shortage.
+const AMPLE_BYTES: u64 = u64::MAX / 2;
+/// The handlers of the first group emit for each event whose offset is a multiple of this number.
+const OFFSETS_PER_EMIT: u64 = 4;
+
+/// How far the shortage of a run has got.
+#[derive(Debug, Default)]
+pub(crate) struct DiskShortage {
+    has_ended: bool,
+    /// An upper bound for the bytes that the first group can have been charged.
+    emitted_bytes: u64,
+    has_emitted_at_share: bool,
+}
+
+/// The real limits, scaled down to the kilobytes that a run stores.
+pub(crate) fn scaled_limits(spare_bytes: u64) -> ShareLimits {
+    let limits = ShareLimits::of_spare(spare_bytes);
+    ShareLimits {
+        share_bytes: limits.share_bytes >> 21,
+        overdraft_bytes: limits.overdraft_bytes >> 16,
+        ..limits
+    }
+}
+
+impl Simulation {
+    /// The free space of a disk that has no fault now.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        match self.plan.shortage {
+            Some(shortage) if self.now_us >= shortage.start_us && !self.shortage.has_ended => {
+                shortage.free_bytes
+            }
+            _ => AMPLE_BYTES,
+        }
+    }
+
+    /// Lets another program take the space of all disks, and lets each node measure it, as its log thread would.
+    pub(crate) fn measure_disks(&self) {
+        if self.plan.shortage.is_none() {
+            return;
+        }
+        for node in &self.nodes {
+            let Some(disk) = node.disk.as_ref() else { continue };
+            if disk.n_free_bytes() > self.free_bytes() {
+                disk.memory().set_free_bytes(self.free_bytes());
+            }
+            if let Some(store) = node.store() {
+                store.reader.measure_space();
+            }
+        }
+    }
+
+    /// The result of a handler that has succeeded. In a run with a shortage, the first group emits to all topics,
+    /// also to its own. An event that emits does so in each attempt, and also after the faults have ended.
+    pub(crate) fn succeed(
+        &mut self,
+        at: usize,
+        group: GroupId,
+        delivery: &Delivery,
+    ) -> DeliveryResult {
+        let emits = self.plan.shortage.is_some()
+            && self.admin.groups().first() == Some(&group)
+            && delivery.offset.get().is_multiple_of(OFFSETS_PER_EMIT);
+        if !emits {
+            return DeliveryResult::Done;
+        }
+        let number = delivery.offset.get() / OFFSETS_PER_EMIT % u64::from(self.plan.n_topics);
+        let later_ms = (!self.is_calm && self.rng.percent(20)).then(|| self.later_ms());
+        let (_, section) = self.unanswered_event_for(topic_id(number as u32), later_ms);
+        self.emit(at, delivery, section)
+    }
+
+    /// The result of a handler of the first group that has emitted a section, as a real worker decides it.
+    pub(crate) fn emit(&mut self, at: usize, cause: &Delivery, section: Bytes) -> DeliveryResult {
+        let records = Records::parse(section.clone()).expect("the simulator has built it");
+        let (topic, is_scheduled) = (records.topic, records.is_scheduled());
+        let (shares, group) = (self.known_shares(at), group_name(0));
+        let emission = cause.emission(group.as_str(), records.n_bytes());
+        if let Err(refused) = shares.check_emission(topic, is_scheduled, &emission) {
+            self.stats.emits_without_room += 1;
+            let after = Duration::from_millis(self.rng.between(200, 600));
+            let message = refused.to_string();
+            return DeliveryResult::Retry { after, class: FailureClass::RetryIn, message };
+        }
+        self.count_emitted(&section);
+        if shares.used_up.contains(&Holder::Events(topic)) {
+            self.stats.emits_at_share += 1;
+            self.shortage.has_emitted_at_share = true;
+        }
+        DeliveryResult::DoneEmitting(vec![section])
+    }
+
+    pub(crate) fn count_emitted(&mut self, section: &Bytes) {
+        let records = Records::parse(section.clone()).expect("the simulator has built it");
+        self.shortage.emitted_bytes += records.n_bytes().max(records.stored_bytes()) as u64;
+    }
+
+    /// A node knows the decision that it has applied, and an instance knows that of a leader.
+    fn known_shares(&self, at: usize) -> DiskShares {
+        let leader = || self.nodes.iter().find(|node| node.leads())?.replica();
+        let replica = self.node(at).replica().or_else(leader);
+        replica.map(|replica| replica.state().disk_shares().clone()).unwrap_or_default()
+    }
+
+    /// Describes the backlog that a shortage has left. Once there is none, the disks get their space back.
+    pub(crate) fn unworked_backlog(&mut self, leader: usize) -> Option<String> {
+        let shortage = self.plan.shortage.filter(|_| !self.shortage.has_ended)?;
+        if let Some(lag) = self.undelivered(leader) {
+            let shares = self.known_shares(leader);
+            // A group is stopped at seven sixteenths of its overdraft at the earliest.
+            let is_overdrawn = !shares.overdrafts.is_empty()
+                && self.shortage.emitted_bytes
+                    >= scaled_limits(shortage.free_bytes).overdraft_bytes / 3;
+            if !is_overdrawn && !shares.used_up.contains(&Holder::State(STATEFUL_GROUP)) {
+                return Some(format!("I45: a backlog is not worked off with {shares:?}: {lag}"));
+            }
+        } else if self.shortage.has_emitted_at_share {
+            self.stats.backlogs_at_share += 1;
+        }
+        self.shortage.has_ended = true;
+        for at in 0..self.nodes.len() {
+            self.free_space(at);
+        }
+        Some("the disks have just got their space back".to_owned())
+    }
+}
