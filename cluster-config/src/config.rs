@@ -12,6 +12,7 @@ use tidings_types::id::NodeId;
 use tidings_types::limits::{
     DRAIN_TIMEOUT, PAYLOAD_BYTES_DEFAULT, SCRUB_INTERVAL_DEFAULT, WIPE_WITHIN,
 };
+use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
 use crate::nodes::split_address;
@@ -392,6 +393,9 @@ pub struct OutboxConfig {
     /// The topics that rows may name: names, or prefixes that end in `*`.
     #[serde(with = "value")]
     pub topics: Vec<String>,
+    /// The credential whose permissions, shares and rate apply to the rows; `None`: only `topics` limits them.
+    #[serde(with = "value")]
+    pub publish_as: Option<CredentialName>,
     /// The longest pause between two looks at an empty outbox.
     #[serde(with = "value")]
     pub poll_interval: Duration,
@@ -589,6 +593,7 @@ impl Default for OutboxConfig {
             url: Secret::default(),
             url_file: PathBuf::new(),
             topics: vec!["*".to_owned()],
+            publish_as: None,
             poll_interval: Duration::from_millis(50),
             retention: 7 * DAY,
             inbox_retention: None,

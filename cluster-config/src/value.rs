@@ -11,6 +11,7 @@ use std::time::Duration;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tidings_types::id::NodeId;
+use tidings_types::name::CredentialName;
 use tidings_types::version::ClusterVersion;
 
 use crate::nodes::{parse_nodes, show_nodes};
@@ -101,6 +102,19 @@ impl SettingValue for Vec<String> {
 
     fn show(&self) -> impl Serialize {
         self
+    }
+}
+
+impl SettingValue for Option<CredentialName> {
+    fn parse(text: &str) -> Result<Self, String> {
+        if text.is_empty() {
+            return Ok(None);
+        }
+        CredentialName::new(text).map(Some).map_err(|error| error.to_string())
+    }
+
+    fn show(&self) -> impl Serialize {
+        self.as_ref().map_or("", CredentialName::as_str)
     }
 }
 

@@ -8,6 +8,8 @@ mod shop;
 mod connections;
 mod designs;
 mod disasters;
+mod misleading;
 mod rows;
+mod shares;
 mod slow;
 mod writers;

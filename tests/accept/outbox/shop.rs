@@ -113,7 +113,7 @@ pub(super) fn start_node(settings: &str) -> Node {
     node
 }
 
-fn serve(node: &Node) -> Command {
+pub(super) fn serve(node: &Node) -> Command {
     let mut command = tidings("serve --config");
     command.arg(node.folder.join("tidings.toml"));
     command

@@ -265,8 +265,10 @@ pub const SOURCES_MAX: usize = 10_000;
 pub const ALL_BOOKMARKS_BYTES_MAX: usize = 16 * MIB;
 /// Groups in a cluster.
 pub const GROUPS_MAX: usize = 10_000;
-/// Subscriptions of one group.
+/// Subscriptions of one group, whoever has created their topics.
 pub const GROUP_SUBSCRIPTIONS_MAX: usize = 1_000;
+/// Up to this number, a group also reads the topics of each creator that is within its share of this number.
+pub const GROUP_SHARED_SUBSCRIPTIONS_MAX: usize = 2 * GROUP_SUBSCRIPTIONS_MAX;
 /// Subscriptions of all groups.
 pub const ALL_SUBSCRIPTIONS_MAX: usize = 100_000;
 /// Topic patterns, such as `orders.*`, of one group.

@@ -11,7 +11,11 @@ mod settings;
 
 mod row;
 
+mod progress;
+
 mod database;
+
+mod floor;
 
 mod failure;
 
@@ -27,7 +31,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_node::service::{BoxFuture, ServiceEnv, ServiceSpec, TaskSpec};
 
 use crate::backoff::{Backoff, wall_ms};
-use crate::outbox::relay::Relay;
+use crate::outbox::relay::{PARKED_WARNING, Relay};
 use crate::outbox::settings::Outbox;
 use crate::turns::take_turn;
 
@@ -56,6 +60,7 @@ async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
         take_turn(&outbox.status, node, Box::pin(relay_for_ever(outbox, node))).await;
         // The next relay counts these rows again, and the counts of all nodes are added.
         outbox.status.set_refused(0);
+        outbox.status.set_warning(PARKED_WARNING, None);
     }
 }
 

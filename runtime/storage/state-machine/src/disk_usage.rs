@@ -4,9 +4,13 @@ use std::collections::BTreeMap;
 
 use tidings_types::disk_share::{DiskShares, Holder, ShareLimits, share_bytes};
 use tidings_types::id::GroupId;
-use tidings_types::name::CredentialName;
+use tidings_types::name::{CredentialName, GroupName};
 
 use crate::state::StateMachine;
+
+/// The topics that an outbox has created take about this many shares together: each is also charged this fraction of
+/// the others. With a single share, one full topic would stop the whole outbox.
+const OUTBOX_SHARES: u64 = 4;
 
 impl StateMachine {
     /// Each holder that has data, with its bytes. Files take more space, because of indexes and garbage.
@@ -36,20 +40,32 @@ impl StateMachine {
             .then_some(creator)
     }
 
+    /// The outbox without a credential that has created the topic of this holder.
+    fn creating_outbox(&self, holder: Holder) -> Option<&GroupName> {
+        let (Holder::Events(topic) | Holder::Scheduled(topic)) = holder else { return None };
+        self.topics.get(topic)?.outbox.as_ref()
+    }
+
     /// As [`Self::disk_usage`], with the bytes that count against the share of each holder.
-    fn charged_usage(&self) -> impl Iterator<Item = (Holder, u64)> {
-        let (mut totals, mut usage) = (BTreeMap::<_, u64>::new(), Vec::new());
-        for (holder, n_bytes) in self.disk_usage() {
-            let owner = self.share_owner(holder);
-            if let Some(owner) = owner {
-                *totals.entry(owner).or_default() += n_bytes;
+    fn charged_usage(&self, share_bytes: u64) -> Vec<(Holder, u64)> {
+        let usage: Vec<_> = self.disk_usage().collect();
+        let for_siblings = |n_bytes: u64| n_bytes.min(share_bytes) / OUTBOX_SHARES;
+        let mut of_credentials = BTreeMap::<_, u64>::new();
+        let mut of_outboxes = BTreeMap::<_, u64>::new();
+        for &(holder, n_bytes) in &usage {
+            if let Some(owner) = self.share_owner(holder) {
+                *of_credentials.entry(owner).or_default() += n_bytes;
+            } else if let Some(outbox) = self.creating_outbox(holder) {
+                *of_outboxes.entry(outbox).or_default() += for_siblings(n_bytes);
             }
-            usage.push((holder, owner, n_bytes));
         }
-        usage.into_iter().map(move |(holder, owner, n_bytes)| {
-            let total = owner.and_then(|owner| totals.get(owner));
-            (holder, total.copied().unwrap_or(n_bytes))
-        })
+        let charge = |(holder, n_bytes): (Holder, u64)| {
+            let of_credential = self.share_owner(holder).and_then(|it| of_credentials.get(it));
+            let of_outbox = self.creating_outbox(holder).and_then(|it| of_outboxes.get(it));
+            let of_siblings = of_outbox.map_or(0, |total| total - for_siblings(n_bytes));
+            (holder, of_credential.copied().unwrap_or(n_bytes + of_siblings))
+        };
+        usage.into_iter().map(charge).collect()
     }
 
     pub const fn disk_shares(&self) -> &DiskShares {
@@ -61,10 +77,11 @@ impl StateMachine {
     pub fn due_disk_shares(&self, limits: ShareLimits) -> Option<DiskShares> {
         let ShareLimits { share_bytes, overdraft_bytes, is_disk_full } = limits;
         let current = &self.disk_shares;
-        let used_up = self.charged_usage().filter_map(|(holder, n_bytes)| {
-            let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
-            (share_bytes - slack <= n_bytes).then_some(holder)
-        });
+        let used_up =
+            self.charged_usage(share_bytes).into_iter().filter_map(|(holder, n_bytes)| {
+                let slack = if current.used_up.contains(&holder) { share_bytes / 8 } else { 0 };
+                (share_bytes - slack <= n_bytes).then_some(holder)
+            });
         let due = DiskShares {
             share_bytes,
             used_up: used_up.collect(),

@@ -74,6 +74,8 @@ mod cells;
 
 mod shares;
 
+mod places;
+
 mod pattern_scope;
 
 mod retention;

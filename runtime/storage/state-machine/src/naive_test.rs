@@ -573,6 +573,7 @@ impl Model {
             Command::CreateAuditTopic | Command::AppendAudit { .. } => {
                 unreachable!("the tests of the gateway cover the audit topic")
             }
+            Command::CreateTopicForOutbox { .. } => unreachable!("`shares_test` covers outboxes"),
             Command::ReportWipes { .. } => unreachable!("`wipes_test` covers wipes"),
             Command::SetStateLimit { .. } | Command::SetDiskShares(_) => {
                 unreachable!("`disk_usage_test` covers the shares of the disk")

@@ -270,6 +270,39 @@ fn a_full_group_stops_no_publisher_and_catches_up_when_it_has_room() {
     assert_eq!(cluster.lags().last().unwrap(), "az:1");
 }
 
+/// The group starts before or after one team has created more topics than the group can read.
+#[test]
+fn one_team_does_not_crowd_others_out_of_a_pattern() {
+    for starts_first in [true, false] {
+        let mut cluster = Cluster::default();
+        for credential in ["team", "hog", "other"] {
+            cluster.allow(credential, "*");
+        }
+        if starts_first {
+            cluster.declare("team", "*").unwrap();
+        }
+        let create = |cluster: &mut Cluster, credential: &str, topic: &str| {
+            let create = Command::CreateTopic { name: TopicName::new(topic).unwrap() };
+            let credential = CredentialName::new(credential).unwrap();
+            cluster.run(create.on_behalf_of(Some(&credential))).unwrap();
+        };
+        for name in names("a", GROUP_SUBSCRIPTIONS_MAX + 1) {
+            create(&mut cluster, "hog", &name);
+        }
+        create(&mut cluster, "other", "b");
+        cluster.declare("team", "*").unwrap();
+        create(&mut cluster, "other", "c");
+        ["b", "c", "d"].into_iter().for_each(|it| cluster.publish(it));
+
+        let lags = cluster.lags();
+        for expected in ["b:1", "c:1", "d:1"] {
+            assert!(lags.iter().any(|it| it == expected), "{expected}");
+        }
+        assert!(cluster.0.pattern_scope(GROUP).unwrap().n_without_room > 0);
+        assert_eq!(cluster.declare("team", "*"), Ok(()), "the service can restart");
+    }
+}
+
 #[test]
 fn a_pattern_survives_a_restore_and_matches_no_internal_topic() {
     let mut cluster = Cluster::default();

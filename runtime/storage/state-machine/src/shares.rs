@@ -12,6 +12,7 @@ use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::share::{Share, ShareExceeded, Usage};
 
 use crate::group::Group;
+use crate::places::Creator;
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -43,8 +44,16 @@ impl StateMachine {
         {
             return Err(Refused::DiskShareUsedUp { share_bytes: self.disk_shares.share_bytes });
         }
-        let created = self.topics.iter().map(|(_, it)| (it.creator.as_ref() == Some(name), 1));
-        Ok(Share::Topics.check(TOPICS_MAX, Usage::of(created), n_new)?)
+        Ok(self.check_topic_share(Creator::Credential(name), n_new)?)
+    }
+
+    pub(crate) fn check_topic_share(
+        &self,
+        creator: Creator<'_>,
+        n_new: usize,
+    ) -> Result<(), ShareExceeded> {
+        let created = self.topics.iter().map(|(id, _)| (self.topics.creator_of(id) == creator, 1));
+        Share::Topics.check(TOPICS_MAX, Usage::of(created), n_new)
     }
 
     fn check_group_shares(

@@ -120,6 +120,22 @@ fn the_topics_under_a_prefix_have_one_share_of_the_disk() {
     create(&mut state, "quiet", 1).unwrap();
 }
 
+#[test]
+fn one_topic_does_not_stop_the_others_of_its_outbox_but_many_do() {
+    let mut state = StateMachine::new();
+    let mut n_used_up_after = |name: &str, size_mib: usize| {
+        let outbox = GroupName::new("bridge.shop").unwrap();
+        let name = TopicName::new(name).unwrap();
+        command(&mut state, Command::CreateTopicForOutbox { outbox, name }).unwrap();
+        let sizes = (size_mib << 20, size_mib << 20);
+        state.topics.assign_offsets(state.topics.last_id(), 1, sizes, state.ts_ms);
+        state.due_disk_shares(ShareLimits::of_spare(40 << 20)).unwrap().used_up.len()
+    };
+    assert_eq!(n_used_up_after("clicks", 900), 1);
+    let n_used_up = ["a", "b", "c", "d", "e", "f", "g", "h", "i"].map(|it| n_used_up_after(it, 10));
+    assert_eq!(n_used_up, [1, 1, 1, 1, 1, 1, 1, 1, 10]);
+}
+
 mod slow {
     use super::*;
 

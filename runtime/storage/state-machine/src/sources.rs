@@ -31,7 +31,7 @@ impl Sources {
         self.by_name.get(name)
     }
 
-    /// Takes the new position of a source, and its changed bookmarks.
+    /// Takes the new position of a source, and its changed bookmarks. An empty bookmark is removed.
     ///
     /// # Errors
     /// If there is no room for them. Nothing is changed.
@@ -40,7 +40,8 @@ impl Sources {
             (self.get(&name), |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len());
         let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
         let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
-        let n_bytes = n_kept.saturating_add(change.bookmarks.values().map(size).sum());
+        let n_bytes = n_kept
+            .saturating_add(change.bookmarks.values().filter(|it| !it.is_empty()).map(size).sum());
         if ALL_BOOKMARKS_BYTES_MAX < n_bytes
             || (known.is_none() && SOURCES_MAX <= self.by_name.len())
         {
@@ -49,7 +50,13 @@ impl Sources {
         self.bookmarks_bytes = n_bytes;
         let source = Arc::make_mut(&mut self.by_name).entry(name).or_default();
         source.position = change.position;
-        source.bookmarks.extend(change.bookmarks);
+        for (part, bookmark) in change.bookmarks {
+            if bookmark.is_empty() {
+                source.bookmarks.remove(&part);
+            } else {
+                source.bookmarks.insert(part, bookmark);
+            }
+        }
         Ok(())
     }
 }

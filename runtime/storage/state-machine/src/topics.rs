@@ -30,6 +30,8 @@ pub(crate) struct Topic {
     pub(crate) n_removed: u64,
     /// The credential towards whose share it counts.
     pub(crate) creator: Option<CredentialName>,
+    /// The outbox towards whose share it counts, if that has no credential.
+    pub(crate) outbox: Option<GroupName>,
     /// `None` unless the topic is shared with other cells.
     pub(crate) lineage: Option<Box<Lineage>>,
 }
@@ -119,6 +121,7 @@ impl Topics {
                 spans,
                 n_removed: 0,
                 creator: None,
+                outbox: None,
                 lineage: None,
             },
         );

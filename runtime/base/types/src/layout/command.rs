@@ -309,6 +309,8 @@ pub enum Command {
         /// A records section. It must be the last field: the log reads it from the end of the command.
         records: Bytes,
     },
+    /// Creates a topic that a row has named, within the [share](crate::share) of an outbox without a credential.
+    CreateTopicForOutbox { outbox: GroupName, name: TopicName },
     /// Raises the [cluster version](crate::version). The leader proposes it; a lower version changes nothing.
     RaiseVersion(ClusterVersion),
 }
@@ -498,6 +500,7 @@ impl Command {
             | Self::ShrinkTopics(_)
             | Self::ReportWipes { .. }
             | Self::JoinCells { .. }
+            | Self::CreateTopicForOutbox { .. }
             | Self::CreateAuditTopic
             | Self::AppendAudit { .. }
             | Self::RaiseVersion(_) => ClusterVersion::FIRST,

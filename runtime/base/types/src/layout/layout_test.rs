@@ -325,6 +325,9 @@ fn command() -> impl Strategy<Value = Command> {
         schemas().boxed(),
         Just(Command::Checkpoint).boxed(),
         Just(Command::CreateAuditTopic).boxed(),
+        (group_name(), topic_name())
+            .prop_map(|(outbox, name)| Command::CreateTopicForOutbox { outbox, name })
+            .boxed(),
         any::<Vec<u8>>().prop_map(|it| Command::AppendAudit { records: it.into() }).boxed(),
     ])
 }
@@ -420,7 +423,8 @@ fn kind_of(command: &Command) -> u8 {
         Command::JoinCells { .. } => 45,
         Command::CreateAuditTopic => 46,
         Command::AppendAudit { .. } => 47,
-        Command::RaiseVersion(_) => 48,
+        Command::CreateTopicForOutbox { .. } => 48,
+        Command::RaiseVersion(_) => 49,
     }
 }
 

@@ -28,6 +28,11 @@ impl NodeHandle {
         self.shared.credentials.authenticate(secret, self.wall_ms())
     }
 
+    /// The credential with this name, as far as this node knows it. Does not wait.
+    pub fn credential_named(&self, name: &CredentialName) -> Option<Arc<Credential>> {
+        self.shared.credentials.get(name)
+    }
+
     /// The expiry of the credential whose newest secret this is, also if it has passed. Does not wait.
     pub fn expiry_of(&self, secret: &Secret) -> Option<Expiry> {
         let credential = self.shared.credentials.get(secret.name())?;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 pub use tidings_state_machine::ErasedKeys;
+use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::event::NewEvent;
@@ -90,14 +91,30 @@ impl SourceBatch {
 }
 
 impl NodeHandle {
-    /// The position up to which the cluster has stored the events of a source; 0 if it has none.
+    /// How far the cluster has stored the events of a source; position 0 if it has none.
     ///
     /// # Errors
     /// As [`NodeHandle::catch_up`].
-    pub async fn source_position(&self, source: &str) -> Result<u64, CommandError> {
+    pub async fn source(&self, name: &str) -> Result<Source, CommandError> {
         self.catch_up().await?;
-        let source = source.to_owned();
-        Ok(self.read_state(move |state| state.source_position(&source)).await?)
+        let name = name.to_owned();
+        Ok(self.read_state(move |state| state.source(&name)).await?)
+    }
+
+    /// The id of a topic. A new topic counts towards the shares of the outbox whose relay has this name.
+    ///
+    /// # Errors
+    /// If creating the topic fails.
+    pub async fn topic_for_outbox(
+        &self,
+        outbox: &GroupName,
+        name: &TopicName,
+    ) -> Result<TopicId, CommandError> {
+        let create = Command::CreateTopicForOutbox { outbox: outbox.clone(), name: name.clone() };
+        match self.run(create).await? {
+            CommandReply::Topic { topic, .. } => Ok(topic),
+            _ => Err(CommandError::Unknown),
+        }
     }
 
     /// The erased keys whose old events a reader must leave out, because a restore has moved its position back.

@@ -307,8 +307,8 @@ impl GroupProblems<'_> {
         let credentials = scope.credentials.join(", ");
         let cause = if 0 < scope.topics_without_room {
             format!(
-                "It has no room for {}: a group reads {GROUP_SUBSCRIPTIONS_MAX} topics at most, and a credential has a \
-                 share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
+                "It has no room for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a group reads only those of creators with few topics, and a \
+                 credential has a share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
                 count(scope.topics_without_room, "topic", "topics")
             )
         } else if 0 < scope.topics_disputed && scope.credentials.len() < 2 {

@@ -9,6 +9,8 @@ use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
+use tidings_types::name::TopicName;
+use tracing::warn;
 
 use crate::outbox::failure::Failure;
 use crate::outbox::row::{Row, position_text};
@@ -19,28 +21,29 @@ use crate::refusal;
 /// row again. Ids alone would not do: after such a fallback, a sequence gives out old ids for new rows.
 const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
-/// The batch for the rows after the position `published`. The last rows are removed if they do not fit.
-pub(super) async fn build(
-    (outbox, node): (&Outbox, &NodeHandle),
-    published: u64,
+/// Adds rows to an empty batch, and removes from `rows` those that are erased or do not fit. If the batch is too
+/// small, it returns the position of the last row that it has dealt with.
+pub(super) async fn fill(
+    outbox: &Outbox,
+    node: &NodeHandle,
+    batch: &mut SourceBatch,
     rows: &mut Vec<Row>,
-) -> Result<SourceBatch, Failure> {
+) -> Result<Option<u64>, Failure> {
     let topics = check(outbox, node, rows).await?;
-    let mut batch = SourceBatch::after(published);
     let erased = node.erased_keys().await?;
-    let is_erased = |row: &Row| row.is_erased(&erased);
+    rows.retain(|row| !row.is_erased(&erased));
+    let has_refusals = rows.iter().any(|row| row.refusal.is_some());
+    let report_topic = if has_refusals { report_topic(outbox, node).await? } else { None };
+    let mut n_added = 0;
     for row in &*rows {
-        if is_erased(row) {
-            batch.end_at(row.position, BTreeMap::new());
-            continue;
-        }
         let fits = if let Some(report) = row.report() {
-            let topic = node.publisher().topic(&outbox.refused_topic).await?;
             let (id, headers) = (position_text(row.position), &row.report_headers());
             let event =
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
-            let destination = Destination { topic, is_scheduled: false };
-            batch.push(row.position, destination, (&event, DuplicateCheck::Off))
+            report_topic.is_none_or(|topic| {
+                let destination = Destination { topic, is_scheduled: false };
+                batch.push(row.position, destination, (&event, DuplicateCheck::Off))
+            })
         } else {
             let topic = *topics.get(&row.topic).expect("a row without a topic is refused");
             let destination = Destination { topic, is_scheduled: row.is_scheduled };
@@ -49,9 +52,29 @@ pub(super) async fn build(
         if !fits {
             break;
         }
+        n_added += 1;
     }
-    rows.retain(|row| row.position <= batch.through() && !is_erased(row));
-    Ok(batch)
+    if n_added == rows.len() {
+        return Ok(None);
+    }
+    rows.truncate(n_added);
+    Ok(Some(rows.last().expect("an empty batch takes every event").position))
+}
+
+/// The topic for reports, unless it is full or cannot be created. That must not stop the good rows, and the database
+/// keeps each refused row with its reason anyway.
+async fn report_topic(outbox: &Outbox, node: &NodeHandle) -> Result<Option<TopicId>, CommandError> {
+    let publisher = node.publisher();
+    let refused = match publisher.topic(&outbox.refused_topic).await {
+        Ok(topic) => match publisher.check_room(topic, false) {
+            Ok(()) => return Ok(Some(topic)),
+            Err(refused) => refused,
+        },
+        Err(CommandError::Refused(refused)) => refused,
+        Err(error) => return Err(error),
+    };
+    warn!(outbox = outbox.name, %refused, "refused rows get no reports");
+    Ok(None)
 }
 
 /// Refuses the rows that their topics do not take, and returns the topics of the other rows.
@@ -66,11 +89,15 @@ async fn check(
             by_topic.entry(row.topic.clone()).or_default().push(row);
         }
     }
-    let mut topics = BTreeMap::new();
+    let (mut topics, mut no_new_topic) = (BTreeMap::new(), None);
     for (name, mut rows) in by_topic {
-        match find_topic(outbox, node, &name).await? {
+        let found = match allowed_topic(outbox, node, &name)? {
+            Ok(name) => find_topic(outbox, node, &name, &mut no_new_topic).await?,
+            Err(reason) => Err(reason),
+        };
+        match found {
             Ok(topic) => {
-                check_room(node, (topic, &name), &rows)?;
+                node.publisher().add_publisher(topic, outbox.group.as_str());
                 check_schemas(node, topic, &mut rows).await?;
                 topics.insert(name, topic);
             }
@@ -80,36 +107,62 @@ async fn check(
     Ok(topics)
 }
 
-/// The topic, which is created if necessary, or the reason why it takes no rows.
-async fn find_topic(
+/// The topic that a row names, or the reason why the settings or the credential of the outbox forbid it.
+pub(super) fn allowed_topic(
     outbox: &Outbox,
     node: &NodeHandle,
     name: &str,
-) -> Result<Result<TopicId, String>, CommandError> {
-    let (name, publisher) = match outbox.topic(name) {
-        Ok(name) => (name, node.publisher()),
-        Err(reason) => return Ok(Err(reason)),
-    };
-    match publisher.topic(&name).await {
-        Ok(topic) => {
-            publisher.add_publisher(topic, outbox.group.as_str());
-            Ok(Ok(topic))
+) -> Result<Result<TopicName, String>, Failure> {
+    let topic = outbox.topic(name);
+    let Some(name) = &outbox.config.publish_as else { return Ok(topic) };
+    let credential = node
+        .credential_named(name)
+        .filter(|it| !it.is_expired(node.wall_ms()))
+        .ok_or_else(|| Failure::NoCredential(name.clone()))?;
+    Ok(topic.and_then(|topic| {
+        if credential.permissions.may_publish(&topic) {
+            return Ok(topic);
         }
-        Err(CommandError::Refused(refused @ Refused::TooManyTopics)) => {
-            Ok(Err(refused.to_string()))
-        }
-        Err(error) => Err(error),
-    }
+        Err(format!("the credential {name} may not publish to the topic {topic}"))
+    }))
 }
 
-/// A lack of space is temporary, so these rows are not refused: they wait in the database, in order.
-fn check_room(
+/// The topic, which is created if necessary, or the reason why it cannot be created. `no_new_topic` remembers that
+/// reason, so that a thousand wrong names do not cost a thousand commands.
+async fn find_topic(
+    outbox: &Outbox,
     node: &NodeHandle,
-    (topic, name): (TopicId, &str),
-    rows: &[&mut Row],
-) -> Result<(), Failure> {
-    let room = node.publisher().check_room(topic, rows.iter().any(|row| row.is_scheduled));
-    room.map_err(|cause| Failure::NoRoom { topic: name.to_owned(), cause })
+    name: &TopicName,
+    no_new_topic: &mut Option<String>,
+) -> Result<Result<TopicId, String>, CommandError> {
+    let publisher = node.publisher();
+    if let Some(topic) = publisher.known_topic(name) {
+        return Ok(Ok(topic));
+    }
+    let credential = outbox.config.publish_as.as_ref();
+    let created = if outbox.names_topic(name) && credential.is_none() {
+        publisher.topic(name).await
+    } else if let Some(reason) = no_new_topic {
+        return Ok(Err(reason.clone()));
+    } else if credential.is_some() {
+        publisher.topic_on_behalf_of(name, credential).await
+    } else {
+        node.topic_for_outbox(&outbox.group, name).await
+    };
+    let reason = match created {
+        Ok(topic) => return Ok(Ok(topic)),
+        Err(CommandError::Refused(Refused::ShareExceeded(exceeded))) => format!(
+            "the outbox has used up its share of {} {}, and creates no further topic",
+            exceeded.limit, exceeded.share
+        ),
+        Err(CommandError::Refused(
+            refused @ (Refused::TooManyTopics | Refused::DiskShareUsedUp { .. }),
+        )) => {
+            format!("the outbox creates no further topic: {refused}")
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(Err(no_new_topic.insert(reason).clone()))
 }
 
 /// Refuses the rows that do not match their schema, and fills in the keys that a schema takes from the payload.

@@ -3,6 +3,7 @@
 //! Each request is a whole transaction in one round trip. So a suspended relay holds no lock, and a pooler may give
 //! each request to another session.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use thiserror::Error;
@@ -10,20 +11,23 @@ use tidings::postgres::describe;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
+use crate::outbox::progress::Progress;
 use crate::outbox::row::{Columns, Row};
 use crate::outbox::settings::{Outbox, connector};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The server gives up before the relay does, so abandoned requests do not pile up behind a lock. The statistics of a
-/// queue are never right, so the planner must use the indexes.
+/// queue are never right, so the planner must use the indexes. A policy that would hide rows becomes an error.
 const BEGIN: &str = "begin isolation level read committed;
-    set local statement_timeout = '15s'; set local enable_seqscan = off; set local jit = off;";
+    set local statement_timeout = '15s'; set local enable_seqscan = off; set local jit = off;
+    set local row_security = off;";
 /// The rows that one request moves or reads. The row that exceeds the bytes is the last.
 const ROWS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 512 << 10;
+/// The rows among which one request searches for parked rows.
+const SEARCHED_MAX: usize = 20_000;
 /// The rows that one request deletes from a table.
 const DELETED_MAX: u64 = 5_000;
 /// The rows that one request counts in a table.
@@ -47,6 +51,12 @@ pub(super) enum DatabaseError {
     )]
     OtherRelay(String),
     #[error(
+        "the database belongs to the cluster {0}, and this cluster would publish its old rows again. If the database \
+         is a copy for a new purpose, run `truncate tidings.relay, tidings.outbox_log, tidings.outbox` in it. If this \
+         cluster replaces that cluster and needs these rows, run `update tidings.relay set clusters = default`"
+    )]
+    OtherCluster(String),
+    #[error(
         "a table of the schema tidings lacks its primary key, as it does while a dump is restored"
     )]
     NoPrimaryKey,
@@ -58,6 +68,8 @@ fn remedy(error: &tokio_postgres::Error) -> &'static str {
     let is = |state| error.code() == Some(&state);
     if is(SqlState::UNDEFINED_TABLE) || is(SqlState::INVALID_SCHEMA_NAME) {
         "; `tidings outbox sql` prints the SQL that creates the tables"
+    } else if error.as_db_error().and_then(|it| it.routine()) == Some("check_enable_rls") {
+        "; the relay must see all rows, so give its role BYPASSRLS, or disable row level security for this table"
     } else if is(SqlState::INSUFFICIENT_PRIVILEGE) {
         "; `tidings outbox sql --relay-role ROLE` prints the grants"
     } else {
@@ -67,28 +79,75 @@ fn remedy(error: &tokio_postgres::Error) -> &'static str {
 
 type Result<T> = std::result::Result<T, DatabaseError>;
 
+/// The transactions that have locked `tidings.outbox` to write to it.
+#[derive(Debug)]
+pub(super) struct Writers(BTreeSet<String>);
+
+impl Writers {
+    /// A transaction gets another id when it is prepared for a two-phase commit, so it stands for any transaction.
+    const PREPARED: &str = "prepared";
+
+    /// Whether none of them is among the `later` writers.
+    pub(super) fn have_ended(&self, later: &Self) -> bool {
+        self.0.is_disjoint(&later.0) && !later.0.contains(Self::PREPARED)
+    }
+}
+
+/// The result of [`Database::look`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Look {
+    /// Whether any committed row is neither published nor parked.
+    pub(super) has_rows: bool,
+    /// The file of the sequence that numbers the rows. It changes when the sequence restarts.
+    pub(super) sequence_file: u64,
+}
+
 /// A connection to the database of an outbox. It must be dropped after an error.
 pub(super) struct Database<'a> {
     outbox: &'a Outbox,
     client: Client,
+    /// The id of this cluster, as an SQL literal.
+    cluster: String,
 }
 
 impl<'a> Database<'a> {
-    /// Connects, and notes the name of the outbox in a database that has none yet.
-    pub(super) async fn connect(outbox: &'a Outbox) -> Result<Self> {
+    /// Connects, and notes the outbox and its cluster in a database that has none yet. A cluster also gets the
+    /// database of the `ancestor` from which it was restored.
+    pub(super) async fn connect(
+        outbox: &'a Outbox,
+        cluster: &str,
+        ancestor: Option<&str>,
+    ) -> Result<Self> {
         let connector = connector(&outbox.config).map_err(DatabaseError::Connect)?;
         let client = connector.connect().await;
         let client = client.map_err(|error| DatabaseError::Connect(error.to_string()))?;
-        let (database, name) = (Self { outbox, client }, literal(&outbox.name));
+        let database = Self { outbox, client, cluster: literal(cluster) };
         database.check_tables().await?;
+        let (name, ancestor, cluster) =
+            (literal(&outbox.name), literal(ancestor.unwrap_or(cluster)), &database.cluster);
         let claim = format!(
             "insert into tidings.relay (name) values ({name}) on conflict (is_only_row) do nothing;
+             update tidings.relay set clusters = array_append(clusters, {cluster}::text)
+             where name = {name} and {cluster} <> all (clusters)
+                and (cardinality(clusters) = 0 or {ancestor} = any (clusters));
              select name from tidings.relay"
         );
-        match database.run(&claim).await?.ok_or(DatabaseError::NoRelayRow)? {
-            owner if owner == outbox.name => Ok(database),
-            owner => Err(DatabaseError::OtherRelay(owner)),
+        let owner = database.run(&claim).await?.ok_or(DatabaseError::NoRelayRow)?;
+        if owner != outbox.name {
+            return Err(DatabaseError::OtherRelay(owner));
         }
+        if let Some(other) = database.run(&database.select_other_cluster()).await? {
+            return Err(DatabaseError::OtherCluster(other));
+        }
+        Ok(database)
+    }
+
+    /// A query for the cluster to which the database belongs, unless that is this cluster.
+    fn select_other_cluster(&self) -> String {
+        format!(
+            "select clusters[cardinality(clusters)] from tidings.relay where {} <> all (clusters)",
+            self.cluster
+        )
     }
 
     /// A dump gets its primary keys after its rows, so a table without its key may still lack rows. And some
@@ -105,6 +164,12 @@ impl<'a> Database<'a> {
             `tidings outbox sql` prints it. Afterwards, pause and resume the outbox.";
         let is_missing = self.number(trigger).await? == 0;
         self.outbox.status.set_warning("trigger", is_missing.then(|| warning.to_owned()));
+        let unlogged = "select count(*) from pg_class where relpersistence <> 'p'
+            and oid in ('tidings.outbox'::regclass, 'tidings.outbox_log'::regclass, 'tidings.relay'::regclass)";
+        let warning = "A table of the schema tidings is unlogged, so a crash of PostgreSQL deletes its events. \
+            Run `alter table … set logged`. Afterwards, pause and resume the outbox.";
+        let is_unlogged = self.number(unlogged).await? > 0;
+        self.outbox.status.set_warning("unlogged", is_unlogged.then(|| warning.to_owned()));
         Ok(())
     }
 
@@ -113,14 +178,69 @@ impl<'a> Database<'a> {
         self.number("select deleted_through from tidings.relay").await
     }
 
-    /// Whether any committed row is not published. It writes nothing, and locks no row.
-    pub(super) async fn has_rows(&self, published: u64) -> Result<bool> {
-        Ok(0 < self.count(published, 1).await?)
+    /// Looks for new rows above the [floor](super::floor). It writes nothing, and locks no row.
+    ///
+    /// The owner is checked each time, because a dump can replace the tables while the connection stays.
+    pub(super) async fn look(&self, floor: u64, published: u64) -> Result<Look> {
+        let sql = format!(
+            "select ({}), ({}), pg_relation_filenode(pg_get_serial_sequence('tidings.outbox', 'seq')::regclass)",
+            self.select_other_cluster(),
+            count_waiting(floor, published, 1),
+        );
+        let row = self.last_row(&sql).await?.ok_or(DatabaseError::NoRelayRow)?;
+        if let Some(other) = row.get(0) {
+            return Err(DatabaseError::OtherCluster(other.to_owned()));
+        }
+        let number = |idx: usize| row.get(idx).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
+        Ok(Look { has_rows: number(1) > 0, sequence_file: number(2) })
     }
 
     /// The committed rows that are not published, as far as they are counted.
-    pub(super) async fn lag(&self, published: u64) -> Result<u64> {
-        self.count(published, COUNTED_MAX).await
+    pub(super) async fn lag(&self, floor: u64, progress: &Progress) -> Result<u64> {
+        let (complete, published) = (progress.complete_through(), progress.published());
+        let n_new = self.number(&count_waiting(floor, published, COUNTED_MAX)).await?;
+        let lanes: Vec<_> = progress
+            .parked()
+            .map(|(lane, after)| {
+                format!("({}, {}, {after})", literal(&lane.topic), lane.is_scheduled)
+            })
+            .collect();
+        if lanes.is_empty() {
+            return Ok(n_new);
+        }
+        let parked = format!(
+            "select count(*) from (
+                select position, topic, deliver_at is not null as is_scheduled from tidings.outbox_log
+                where position > {complete} and position <= {published} order by position limit {COUNTED_MAX}
+             ) passed join (values {}) lanes (topic, is_scheduled, after) using (topic, is_scheduled)
+             where position > after",
+            lanes.join(", ")
+        );
+        Ok(n_new + self.number(&parked).await?)
+    }
+
+    /// The number that the last collected row had in `tidings.outbox`; 0 if the log is empty.
+    pub(super) async fn last_collected(&self) -> Result<u64> {
+        let last = "select seq from tidings.outbox_log order by position desc limit 1";
+        self.number(&format!("select greatest(0, ({last}))")).await
+    }
+
+    pub(super) async fn writers(&self) -> Result<Writers> {
+        let sql = format!(
+            "select string_agg(case when pid is null then '{}' else virtualtransaction end, ' ') from pg_locks
+             where relation = 'tidings.outbox'::regclass and mode = 'RowExclusiveLock'
+                and database = (select oid from pg_database where datname = current_database())",
+            Writers::PREPARED
+        );
+        let ids = self.run(&sql).await?.unwrap_or_default();
+        Ok(Writers(ids.split_whitespace().map(str::to_owned).collect()))
+    }
+
+    /// The highest number, up to `seq_max`, through which `tidings.outbox` has no row above `floor`.
+    pub(super) async fn empty_through(&self, floor: u64, seq_max: u64) -> Result<u64> {
+        let first =
+            format!("select seq from tidings.outbox where {} order by seq limit 1", above(floor));
+        self.number(&format!("select greatest(0, least({seq_max}, ({first}) - 1))")).await
     }
 
     /// The refused rows that nobody has deleted or published again, as far as they are counted.
@@ -129,29 +249,19 @@ impl<'a> Database<'a> {
         self.number(&format!("select count(*) from ({refused} limit {COUNTED_MAX}) refused")).await
     }
 
-    async fn count(&self, published: u64, limit: u64) -> Result<u64> {
-        let sql = format!(
-            "select count(*) from (
-                (select seq from tidings.outbox order by seq limit {limit})
-                union all
-                (select position from tidings.outbox_log where position > {published} order by position limit {limit})
-             ) waiting"
-        );
-        self.number(&sql).await
-    }
-
     /// Moves the first committed rows to the log, which fixes their order. Its synchronous commit also makes the
     /// earlier commits of the writers durable.
     ///
     /// A position is never below the time. So a database that has fallen back to an older copy gives out no position
     /// a second time, even to a relay whose `published` is out of date.
-    pub(super) async fn collect(&self, published: u64) -> Result<()> {
+    pub(super) async fn collect(&self, floor: u64, published: u64) -> Result<()> {
+        let is_above_floor = above(floor);
         let sql = format!(
             "set local synchronous_commit = on;
              select pg_advisory_xact_lock(hashtext('tidings.outbox'));
              with waiting as (
                 select seq, coalesce(pg_column_size(data), pg_column_size(binary_data)) as bytes
-                from tidings.outbox order by seq limit {ROWS_MAX}
+                from tidings.outbox where {is_above_floor} order by seq limit {ROWS_MAX}
              ), summed as (
                 select seq, sum(bytes) over (order by seq) - bytes as bytes_before from waiting
              ), moved as (
@@ -170,8 +280,38 @@ impl<'a> Database<'a> {
         self.run(&sql).await.map(drop)
     }
 
+    /// The end of the part of the log after this position in which one request may search, up to `position_max`.
+    pub(super) async fn search_end(&self, after: u64, position_max: u64) -> Result<u64> {
+        let sql = format!(
+            "select least({position_max}, (
+                select position from tidings.outbox_log where position > {after}
+                order by position offset {SEARCHED_MAX} limit 1
+             ))"
+        );
+        self.number(&sql).await
+    }
+
     /// The first rows of the log that are not published.
     pub(super) async fn read(&self, published: u64) -> Result<Vec<Row>> {
+        self.read_where(&format!("position > {published}")).await
+    }
+
+    /// The first rows of these topics after a position, and up to the position `through`.
+    pub(super) async fn read_topics(
+        &self,
+        topics: &BTreeSet<&str>,
+        after: u64,
+        through: u64,
+    ) -> Result<Vec<Row>> {
+        let topics: Vec<_> = topics.iter().copied().map(literal).collect();
+        let topics = topics.join(", ");
+        self.read_where(&format!(
+            "position > {after} and position <= {through} and topic in ({topics})"
+        ))
+        .await
+    }
+
+    async fn read_where(&self, condition: &str) -> Result<Vec<Row>> {
         // A database without an encoding can hold texts that it refuses to send as UTF-8.
         let encoding =
             "(select case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)";
@@ -186,12 +326,11 @@ impl<'a> Database<'a> {
                 deliver_at is not null, refusal is not null
              from (
                 select *, sum(bytes) over (order by position) - bytes as bytes_before
-                from (select * from tidings.outbox_log where position > $1 order by position limit {ROWS_MAX}) waiting
+                from (select * from tidings.outbox_log where {condition} order by position limit {ROWS_MAX}) waiting
              ) summed
              where bytes_before < {BYTES_MAX} order by position"
         );
-        let published = published.cast_signed();
-        let found = in_time(self.client.query_typed(&sql, &[(&published, Type::INT8)])).await?;
+        let found = in_time(self.client.query_typed(&sql, &[])).await?;
         found.iter().map(|row| Ok(Row::new(&columns(row)?, &self.outbox.name))).collect()
     }
 
@@ -258,9 +397,13 @@ impl<'a> Database<'a> {
 
     /// Runs statements in one transaction, and returns the last value that they select.
     async fn run(&self, sql: &str) -> Result<Option<String>> {
+        Ok(self.last_row(sql).await?.and_then(|row| row.get(0).map(str::to_owned)))
+    }
+
+    async fn last_row(&self, sql: &str) -> Result<Option<SimpleQueryRow>> {
         let messages = in_time(self.client.simple_query(&format!("{BEGIN} {sql}; commit"))).await?;
-        Ok(messages.iter().rev().find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => row.get(0).map(str::to_owned),
+        Ok(messages.into_iter().rev().find_map(|message| match message {
+            SimpleQueryMessage::Row(row) => Some(row),
             _ => None,
         }))
     }
@@ -269,6 +412,23 @@ impl<'a> Database<'a> {
     async fn number(&self, sql: &str) -> Result<u64> {
         self.run(sql).await?.and_then(|it| it.parse().ok()).ok_or(DatabaseError::NoRelayRow)
     }
+}
+
+/// A query that counts the new rows of the outbox and of its log, each up to a limit.
+fn count_waiting(floor: u64, published: u64, limit: u64) -> String {
+    format!(
+        "select count(*) from (
+            (select seq from tidings.outbox where {} order by seq limit {limit})
+            union all
+            (select position from tidings.outbox_log where position > {published} order by position limit {limit})
+         ) waiting",
+        above(floor)
+    )
+}
+
+/// The condition for the rows above a floor. The floor 0 leaves out no row at all.
+fn above(floor: u64) -> String {
+    if floor == 0 { "true".to_owned() } else { format!("seq > {floor}") }
 }
 
 async fn in_time<T>(

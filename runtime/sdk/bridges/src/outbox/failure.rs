@@ -3,7 +3,9 @@
 use thiserror::Error;
 use tidings_core::error::PublishError;
 use tidings_node::error::CommandError;
+use tidings_types::codec::DecodeError;
 use tidings_types::effect::Refused;
+use tidings_types::name::CredentialName;
 
 use crate::outbox::database::DatabaseError;
 
@@ -15,8 +17,12 @@ pub(super) enum Failure {
     Check(#[from] PublishError),
     #[error("storing events: {0}")]
     Store(#[from] CommandError),
-    #[error("rows wait in the database for the topic {topic}: {cause}")]
-    NoRoom { topic: String, cause: Refused },
+    #[error("the stored progress: {0}")]
+    Progress(#[from] DecodeError),
+    #[error(
+        "rows wait in the database, because the credential {0} of `publish_as` does not exist or has expired"
+    )]
+    NoCredential(CredentialName),
 }
 
 impl Failure {

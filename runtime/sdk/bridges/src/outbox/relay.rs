@@ -1,11 +1,14 @@
-//! The rounds of a relay on one connection: collect, read, publish, and at times count and clean up.
+//! The rounds of a relay on one connection: collect, read, publish or park, and at times count and clean up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use tidings_api::time_text;
+use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
+use tidings_types::effect::Refused;
+use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -14,6 +17,8 @@ use crate::backoff::wall_ms;
 use crate::outbox::batch;
 use crate::outbox::database::Database;
 use crate::outbox::failure::Failure;
+use crate::outbox::floor::Floor;
+use crate::outbox::progress::{Lane, Progress};
 use crate::outbox::row::{Row, position_text};
 use crate::outbox::settings::Outbox;
 
@@ -25,14 +30,23 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Counting a large backlog takes at most this fraction of the time.
 const COUNT_FRACTION: u32 = 20;
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The clean-up passes over the deleted rows that an old snapshot keeps. It takes at most this fraction of the time.
+const CLEAN_FRACTION: u32 = 50;
+/// The batches of parked rows in each round. With more than one, they catch up with an outbox that is busy.
+const PARKED_BATCHES_MAX: usize = 4;
+/// The parked lanes whose rows share a batch.
+const PARKED_LANES_MAX: usize = 100;
+/// The topics that the warning about parked rows names.
+const NAMED_TOPICS_MAX: usize = 3;
+pub(super) const PARKED_WARNING: &str = "parked";
 
 pub(super) struct Relay<'a> {
     outbox: &'a Outbox,
     node: &'a NodeHandle,
     database: Database<'a>,
-    /// The position in `tidings.outbox_log` up to which the cluster has all rows.
-    published: u64,
-    /// An estimate of the rows after that position.
+    progress: Progress,
+    floor: Floor,
+    /// An estimate of the rows that are not published.
     lag: u64,
     count_at: Instant,
     clean_at: Instant,
@@ -40,15 +54,19 @@ pub(super) struct Relay<'a> {
 
 impl<'a> Relay<'a> {
     pub(super) async fn start(outbox: &'a Outbox, node: &'a NodeHandle) -> Result<Self, Failure> {
-        let database = Database::connect(outbox).await?;
+        let ancestor =
+            node.read_state(|state| state.restored_from().map(|(cluster, _)| cluster.to_owned()));
+        let ancestor = ancestor.await.map_err(CommandError::from)?;
+        let database = Database::connect(outbox, &node.cluster_id(), ancestor.as_deref()).await?;
         // In this order, the clean-up of another relay cannot look like a loss.
         let deleted_through = database.deleted_through().await?;
-        let published = node.source_position(&outbox.source).await?;
-        info!(outbox = outbox.name, published, "the relay has connected");
-        let now = Instant::now();
+        let progress = Progress::decode(&node.source(&outbox.source).await?)?;
+        info!(outbox = outbox.name, published = progress.published(), "the relay has connected");
+        let (floor, now) = (Floor::new(), Instant::now());
         let mut relay =
-            Self { outbox, node, database, published, lag: 0, count_at: now, clean_at: now };
-        if published < deleted_through {
+            Self { outbox, node, database, progress, floor, lag: 0, count_at: now, clean_at: now };
+        relay.warn_of_parked_rows();
+        if relay.progress.complete_through() < deleted_through {
             relay.skip_deleted(deleted_through).await?;
         }
         Ok(relay)
@@ -75,24 +93,99 @@ impl<'a> Relay<'a> {
         (0 < self.lag).then_some(self.lag)
     }
 
-    /// Publishes the first rows, and returns their number.
+    /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
     async fn round(&mut self) -> Result<usize, Failure> {
-        if !self.database.has_rows(self.published).await? {
+        let look = self.database.look(self.floor.seq(), self.progress.published()).await?;
+        self.floor.follow_sequence(look.sequence_file);
+        self.floor.maintain(&self.database).await?;
+        if !look.has_rows && self.progress.parked().next().is_none() {
             self.set_lag(0);
             return Ok(0);
         }
         self.count_lag().await?;
-        self.database.collect(self.published).await?;
-        let rows = self.database.read(self.published).await?;
-        if rows.is_empty() { Ok(0) } else { self.publish(rows).await }
+        let mut n_rows = 0;
+        for _ in 0..PARKED_BATCHES_MAX {
+            n_rows += self.publish_parked().await?;
+        }
+        if look.has_rows {
+            n_rows += self.publish_new().await?;
+        }
+        Ok(n_rows)
     }
 
-    async fn publish(&mut self, mut rows: Vec<Row>) -> Result<usize, Failure> {
+    /// Publishes the first new rows, and parks those whose topic has no room. Returns the number of both.
+    async fn publish_new(&mut self) -> Result<usize, Failure> {
+        let published = self.progress.published();
+        self.database.collect(self.floor.seq(), published).await?;
+        let mut rows = self.database.read(published).await?;
+        let Some(end) = rows.last().map(|row| row.position) else { return Ok(0) };
+        let (n_rows, mut next) = (rows.len(), self.progress.clone());
+        for lane in rows.iter().map(Row::lane).collect::<BTreeSet<_>>() {
+            if let Some(topic) = self.full_topic(&lane)? {
+                next.park(lane, topic);
+            }
+        }
+        if next.parked().next().is_some() {
+            rows.retain(|row| !next.is_parked(&row.lane()));
+        }
+        self.publish(rows, end, next, Progress::advance).await?;
+        Ok(n_rows)
+    }
+
+    /// Publishes the first parked rows whose topics have room again, and returns their number.
+    async fn publish_parked(&mut self) -> Result<usize, Failure> {
+        let mut lanes = BTreeMap::new();
+        for (lane, after) in self.progress.parked() {
+            if lanes.len() < PARKED_LANES_MAX && self.full_topic(lane)?.is_none() {
+                lanes.insert(lane.clone(), after);
+            }
+        }
+        let Some(&after) = lanes.values().min() else { return Ok(0) };
+        let search_end = self.database.search_end(after, self.progress.published()).await?;
+        let topics = lanes.keys().map(|lane| lane.topic.as_str()).collect();
+        let mut rows = self.database.read_topics(&topics, after, search_end).await?;
+        let end = rows.last().map_or(search_end, |row| row.position);
+        rows.retain(|row| lanes.get(&row.lane()).is_some_and(|&after| row.position > after));
+        let n_rows = rows.len();
+        let advance = |next: &mut Progress, through: u64| {
+            lanes.keys().for_each(|lane| next.advance_lane(lane, through));
+        };
+        self.publish(rows, end, self.progress.clone(), advance).await?;
+        Ok(n_rows)
+    }
+
+    /// The topic of a lane, if its rows have to wait for room. Rows that are forbidden there need no room.
+    fn full_topic(&self, lane: &Lane) -> Result<Option<TopicId>, Failure> {
+        let publisher = self.node.publisher();
+        let name = batch::allowed_topic(self.outbox, self.node, &lane.topic)?.ok();
+        let topic = name.and_then(|name| publisher.known_topic(&name));
+        Ok(topic.filter(|&topic| publisher.check_room(topic, lane.is_scheduled).is_err()))
+    }
+
+    /// Stores as many rows as fit into a batch, together with the progress `next`. Before that, `advance` moves
+    /// this progress to the last row that fits, or to the position `end` if all rows fit.
+    async fn publish(
+        &mut self,
+        mut rows: Vec<Row>,
+        end: u64,
+        mut next: Progress,
+        advance: impl FnOnce(&mut Progress, u64),
+    ) -> Result<(), Failure> {
         let Outbox { name, source, status, .. } = self.outbox;
-        let batch = batch::build((self.outbox, self.node), self.published, &mut rows).await?;
+        self.wait_for_rate(rows.len()).await?;
+        let mut batch = self.progress.next_batch();
+        let cut_at = batch::fill(self.outbox, self.node, &mut batch, &mut rows).await?;
+        let through = cut_at.unwrap_or(end);
+        advance(&mut next, through);
+        next.store_with(&mut batch, &self.progress);
         self.database.note_refusals(&rows).await?;
-        let through = batch.through();
-        let n_duplicates = self.node.append_from_source(source, batch).await?;
+        let n_duplicates = match self.node.append_from_source(source, batch).await {
+            // A topic has just become full. The next round parks its rows.
+            Err(CommandError::Refused(Refused::DiskShareUsedUp { .. } | Refused::ScheduleFull)) => {
+                return Ok(());
+            }
+            appended => appended?,
+        };
         if 0 < n_duplicates {
             warn!(
                 outbox = name,
@@ -100,7 +193,8 @@ impl<'a> Relay<'a> {
             );
         }
         status.repeated(n_duplicates);
-        self.published = through;
+        self.progress = next;
+        self.warn_of_parked_rows();
         self.set_lag(self.lag.saturating_sub(rows.len() as u64));
         let mut n_events = rows.len() as u64;
         for Row { position, refusal, .. } in &rows {
@@ -111,7 +205,34 @@ impl<'a> Relay<'a> {
         }
         self.note_emitters(&rows);
         status.copied(n_events, (Some(position_text(through)), None), wall_ms());
-        Ok(rows.len())
+        Ok(())
+    }
+
+    /// Waits until the publish rate of the outbox's credential lets further rows through.
+    async fn wait_for_rate(&self, n_rows: usize) -> Result<(), Failure> {
+        let Some(credential) = &self.outbox.config.publish_as else { return Ok(()) };
+        loop {
+            match self.node.count_published(credential, n_rows).await {
+                Err(CommandError::Refused(Refused::ShareExceeded(_))) => {
+                    sleep(self.outbox.config.poll_interval).await
+                }
+                counted => return Ok(counted?),
+            }
+        }
+    }
+
+    fn warn_of_parked_rows(&self) {
+        let topics: BTreeSet<_> =
+            self.progress.parked().map(|(lane, _)| lane.topic.as_str()).collect();
+        let warning = (!topics.is_empty()).then(|| {
+            let named: Vec<_> = topics.iter().copied().take(NAMED_TOPICS_MAX).collect();
+            format!(
+                "Rows wait in the database until these topics have room: {}{}. The rows of other topics go on.",
+                named.join(", "),
+                if topics.len() > named.len() { ", and others" } else { "" }
+            )
+        });
+        self.outbox.status.set_warning(PARKED_WARNING, warning);
     }
 
     /// Lets the map and the search for cycles treat these events like the events that handlers emit with their acks.
@@ -138,13 +259,18 @@ impl<'a> Relay<'a> {
         );
         self.outbox.status.lost(loss.clone());
         let gap = Row { position: deleted_through, refusal: Some(loss), ..Row::default() };
-        self.publish(vec![gap]).await.map(drop)
+        let lanes: Vec<Lane> = self.progress.parked().map(|(lane, _)| lane.clone()).collect();
+        let advance = |next: &mut Progress, through: u64| {
+            next.advance(through);
+            lanes.iter().for_each(|lane| next.advance_lane(lane, through));
+        };
+        self.publish(vec![gap], deleted_through, self.progress.clone(), advance).await
     }
 
     async fn count_lag(&mut self) -> Result<(), Failure> {
         let began = Instant::now();
         if self.count_at <= began {
-            let lag = self.database.lag(self.published).await?;
+            let lag = self.database.lag(self.floor.seq(), &self.progress).await?;
             self.set_lag(lag);
             self.count_at = began + COUNT_INTERVAL.max(COUNT_FRACTION * began.elapsed());
         }
@@ -158,12 +284,14 @@ impl<'a> Relay<'a> {
 
     /// Takes one step after each round, until nothing is left to delete. Then it counts the refused rows that stay.
     async fn clean_up(&mut self) -> Result<(), Failure> {
-        if self.clean_at <= Instant::now() {
-            let log_has_more = self.database.clean_log(self.published).await?;
+        let began = Instant::now();
+        if self.clean_at <= began {
+            let log_has_more = self.database.clean_log(self.progress.complete_through()).await?;
             let inbox_has_more = self.database.clean_inbox().await?;
             if !log_has_more && !inbox_has_more {
                 self.outbox.status.set_refused(self.database.n_refused().await?);
-                self.clean_at = Instant::now() + CLEAN_INTERVAL;
+                self.clean_at =
+                    Instant::now() + CLEAN_INTERVAL.max(CLEAN_FRACTION * began.elapsed());
             }
         }
         Ok(())

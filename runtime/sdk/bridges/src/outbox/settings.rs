@@ -48,6 +48,11 @@ impl Outbox {
         })
     }
 
+    /// Whether the settings name this very topic, so that an operator has chosen it.
+    pub(super) fn names_topic(&self, topic: &TopicName) -> bool {
+        self.topics.iter().any(|pattern| pattern.as_str() == topic.as_str())
+    }
+
     /// The topic that a row names, or the reason why rows may not name it.
     pub(super) fn topic(&self, name: &str) -> Result<TopicName, String> {
         let topic = TopicName::new(name).map_err(|error| error.to_string())?;

@@ -56,6 +56,8 @@ create index if not exists outbox_log_refused on tidings.outbox_log (position) w
 create table if not exists tidings.relay (
     is_only_row boolean primary key default true check (is_only_row),
     name text not null,
+    -- The cluster that publishes the rows, after the clusters from which it was restored. Other clusters are refused.
+    clusters text[] not null default '{}',
     -- The highest position that the relay has deleted from the log.
     deleted_through bigint not null default 0
 );

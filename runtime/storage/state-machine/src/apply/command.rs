@@ -12,9 +12,7 @@ use tidings_types::filter::EventFilters;
 use tidings_types::id::{GroupId, Incarnation, NodeId, TopicId};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart, PoisonEvent};
 use tidings_types::layout::dead_letter::DeadLetterCount;
-use tidings_types::limits::{
-    ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUP_SUBSCRIPTIONS_MAX, GROUPS_MAX, ID_BYTES_MAX,
-};
+use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX, GROUPS_MAX, ID_BYTES_MAX};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::schema::RegisteredSchema;
@@ -25,6 +23,7 @@ use super::{
     patterns, purge, scheduled, sources,
 };
 use crate::group::{Group, group_mut};
+use crate::places::Creator;
 use crate::sources::Source;
 use crate::state::StateMachine;
 use crate::totals::StateTotals;
@@ -165,6 +164,9 @@ fn execute(
         Command::RemoveTopic { topic } => {
             audit::check_changeable(state, topic)?;
             purge::remove_topic(state, topic, effects)
+        }
+        Command::CreateTopicForOutbox { outbox, name } => {
+            create_topic_for_outbox(state, outbox, name, effects)
         }
         Command::CreateAuditTopic => audit::create_topic(state, effects),
         Command::AppendAudit { records } => {
@@ -317,6 +319,21 @@ fn create_topic(
     Ok(CommandReply::Topic { topic, is_new: true })
 }
 
+fn create_topic_for_outbox(
+    state: &mut StateMachine,
+    outbox: GroupName,
+    name: TopicName,
+    effects: &mut Vec<Effect>,
+) -> Result<CommandReply, Refused> {
+    let n_new = usize::from(state.topics.id(&name).is_none());
+    state.check_topic_share(Creator::Outbox(&outbox), n_new)?;
+    let reply = create_topic(state, name, effects)?;
+    if let CommandReply::Topic { topic, is_new: true } = reply {
+        state.topics.get_mut(topic).expect("just created").outbox = Some(outbox);
+    }
+    Ok(reply)
+}
+
 /// Creates the group and its topics, or adds topics and changes the event types. Repeating it changes nothing.
 fn create_group(
     state: &mut StateMachine,
@@ -335,7 +352,7 @@ fn create_group(
         _ if is_stateful && (start == GroupStart::Replay || name.owner().is_some()) => {
             return Err(Refused::Stateful);
         }
-        _ => check_group(state, known, &topics)?,
+        _ => check_group(state, known, credential, &topics)?,
     }
     if start == GroupStart::Beginning {
         check_history(state, known, &topics)?;
@@ -433,24 +450,25 @@ fn check_owner(state: &StateMachine, name: &GroupName) -> Result<(), Refused> {
 fn check_group(
     state: &StateMachine,
     known: Option<GroupId>,
-    topics: &[TopicName],
+    credential: Option<&CredentialName>,
+    names: &[TopicName],
 ) -> Result<(), Refused> {
     if known.is_none() && GROUPS_MAX <= state.groups.len() {
         return Err(Refused::TooManyGroups);
     }
-    let topics: BTreeSet<_> = topics.iter().collect();
+    let topics: BTreeSet<_> = names.iter().collect();
     let is_missing = |name: &&&TopicName| state.topics.id(name).is_none();
     if !state.topics.has_room_for(topics.iter().filter(is_missing).count()) {
         return Err(Refused::TooManyTopics);
     }
-    let subscriptions = known.and_then(|group| state.groups.get(&group));
-    let subscriptions = subscriptions.map(|group| &group.subscriptions);
+    let known = known.and_then(|group| state.groups.get(&group)).map(Arc::as_ref);
+    let subscriptions = known.map(|group| &group.subscriptions);
     let is_read = |topic: TopicId| subscriptions.is_some_and(|found| found.contains_key(&topic));
     let is_added = |name: &&&TopicName| !state.topics.id(name).is_some_and(is_read);
     let n_added = topics.iter().filter(is_added).count();
-    let n_subscriptions = subscriptions.map_or(0, |found| found.len());
+    let declarer = credential.map_or(Creator::Trusted, Creator::Credential);
     let n_everywhere: usize = state.groups.values().map(|group| group.n_positions()).sum();
-    if GROUP_SUBSCRIPTIONS_MAX < n_subscriptions + n_added
+    if patterns::places_after(state, known, declarer, names).is_none()
         || ALL_SUBSCRIPTIONS_MAX < n_everywhere + n_added
     {
         return Err(Refused::TooManySubscriptions);

@@ -4,18 +4,20 @@
 //! It never makes that command fail: a group without room goes without the topic until it has room.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use tidings_types::credential::{Forbidden, Permissions};
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::{ALL_SUBSCRIPTIONS_MAX, GROUP_SUBSCRIPTIONS_MAX};
-use tidings_types::name::{CredentialName, GroupName, service_of};
+use tidings_types::limits::ALL_SUBSCRIPTIONS_MAX;
+use tidings_types::name::{CredentialName, GroupName, TopicName, service_of};
 use tidings_types::offset::Offset;
 use tidings_types::share::{Share, Usage};
 
 use crate::group::{Group, group_mut};
 use crate::pattern_scope::PatternScope;
+use crate::places::{Creator, Places};
 use crate::state::StateMachine;
 
 /// Adds the present topics of new patterns to a [`Command::CreateGroup`], so that they get the checks and the start
@@ -48,10 +50,63 @@ pub(super) fn expand(
             || !earlier.iter().any(|it| it.matches(name))
     });
     let named: BTreeSet<_> = topics.iter().collect();
-    let added: Vec<_> =
-        added.map(|(_, name)| name).filter(|it| !named.contains(it)).cloned().collect();
-    topics.extend(added);
+    let added: Vec<TopicId> =
+        added.filter(|(_, name)| !named.contains(name)).map(|(topic, _)| topic).collect();
+    let declarer = credential.map_or(Creator::Trusted, Creator::Credential);
+    let added = with_places(state, known.map(Arc::as_ref), declarer, topics, added);
+    topics.extend(added.into_iter().filter_map(|topic| state.topic_name(topic).cloned()));
     Ok(command)
+}
+
+/// Leaves out the matched topics of other parties that find no place, because they must not keep a service from
+/// starting. The topics of the declarer and of operators stay, so too many of those are refused.
+fn with_places<'a>(
+    state: &'a StateMachine,
+    known: Option<&Group>,
+    declarer: Creator<'a>,
+    named: &[TopicName],
+    mut matched: Vec<TopicId>,
+) -> Vec<TopicId> {
+    let topics = &state.topics;
+    let is_read = |topic: TopicId| known.is_some_and(|it| it.subscriptions.contains_key(&topic));
+    let is_foreign = |creator: Creator<'a>| creator != declarer && creator != Creator::Trusted;
+    let wanted = Places::of(topics, matched.iter().copied());
+    matched.sort_by_key(|&topic| {
+        let creator = topics.creator_of(topic);
+        is_foreign(creator).then(|| wanted.n_taken_by(creator))
+    });
+    let mut places = places_after(state, known, declarer, named).unwrap_or_default();
+    matched.retain(|&topic| {
+        let creator = topics.creator_of(topic);
+        is_read(topic) || places.take(creator) || !is_foreign(creator)
+    });
+    matched
+}
+
+/// The places of a group once it also reads these topics, in this order. `None` if one of them finds no place.
+/// `declarer` creates the topics that do not exist.
+pub(super) fn places_after<'a>(
+    state: &'a StateMachine,
+    known: Option<&Group>,
+    declarer: Creator<'a>,
+    names: &[TopicName],
+) -> Option<Places<'a>> {
+    let read = known.into_iter().flat_map(|group| group.subscriptions.keys().copied());
+    let mut places = Places::of(&state.topics, read);
+    let mut seen = BTreeSet::new();
+    for name in names.iter().filter(|&name| seen.insert(name)) {
+        let creator = match state.topics.id(name) {
+            Some(topic) if known.is_some_and(|it| it.subscriptions.contains_key(&topic)) => {
+                continue;
+            }
+            Some(topic) => state.topics.creator_of(topic),
+            None => declarer,
+        };
+        if !places.take(creator) {
+            return None;
+        }
+    }
+    Some(places)
 }
 
 /// A further credential must not take topics from the members of a group. It may narrow the patterns only of a group
@@ -139,10 +194,12 @@ fn plan_change(state: &StateMachine, group: &Group, room: &mut Room) -> Change {
         }
     }
     if may_add {
-        let n_kept = group.subscriptions.len() - change.left.len();
+        // Both lists are in the order of the ids.
+        let kept = group.subscriptions.keys().filter(|it| change.left.binary_search(it).is_err());
+        let mut places = Places::of(&state.topics, kept.copied());
         change.added = (scope.topics(&state.topics).map(|(topic, _)| topic))
             .filter(|topic| !group.subscriptions.contains_key(topic))
-            .take(GROUP_SUBSCRIPTIONS_MAX.saturating_sub(n_kept))
+            .filter(|&topic| places.take(state.topics.creator_of(topic)))
             .take_while(|topic| group.left_topics.contains_key(topic) || room.take(state, group))
             .collect();
         change.matched.extend(&change.added);

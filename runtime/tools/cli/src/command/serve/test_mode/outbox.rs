@@ -14,7 +14,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A new node would publish the whole log of earlier tests again, and their inbox would hide events with fixed ids.
 const FORGET_EARLIER_TESTS: &str = "
     delete from tidings.outbox; delete from tidings.outbox_log; delete from tidings.inbox;
-    update tidings.relay set deleted_through = 0";
+    update tidings.relay set deleted_through = 0, clusters = '{}'";
 
 #[derive(Debug)]
 pub(super) struct TestOutbox {

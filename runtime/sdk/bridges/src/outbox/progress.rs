@@ -1,0 +1,121 @@
+//! How far the cluster has the rows of an outbox. It is stored in the same entry as the events.
+//!
+//! The rows of a full topic are *parked*: the relay passes over them, and fetches them when the topic has room.
+//!
+//! ```text
+//!   tidings.outbox_log   orders  clicks  orders  clicks  orders  clicks  orders  clicks
+//!                                      ▲                               ▲
+//!                        clicks is parked after this row               published
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tidings_node::handle::sources::SourceBatch;
+use tidings_state_machine::Source;
+use tidings_types::codec::{self, DecodeError};
+use tidings_types::id::TopicId;
+
+/// The bookmark of [`Progress::published`]. Each parked lane has a further bookmark.
+const PUBLISHED_BOOKMARK: u32 = 0;
+
+/// Rows that keep their order and wait together. The scheduled events of a topic have limits of their own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Lane {
+    pub(super) topic: String,
+    pub(super) is_scheduled: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Parking {
+    bookmark: u32,
+    /// The cluster has the rows of the lane up to this position.
+    after: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// The position of the source in the cluster. It must also grow with a batch that has only parked rows.
+    source_position: u64,
+    /// The position in `tidings.outbox_log` up to which the cluster has all rows that are not parked.
+    published: u64,
+    parked: BTreeMap<Lane, Parking>,
+}
+
+impl Progress {
+    pub(super) fn decode(source: &Source) -> Result<Self, DecodeError> {
+        let mut progress = Self { source_position: source.position, ..Self::default() };
+        for (&bookmark, bytes) in &source.bookmarks {
+            if bookmark == PUBLISHED_BOOKMARK {
+                progress.published = codec::decode(bytes)?;
+            } else {
+                let (lane, after) = codec::decode(bytes)?;
+                progress.parked.insert(lane, Parking { bookmark, after });
+            }
+        }
+        Ok(progress)
+    }
+
+    pub(super) const fn published(&self) -> u64 {
+        self.published
+    }
+
+    /// The position up to which the cluster has every row.
+    pub(super) fn complete_through(&self) -> u64 {
+        self.parked().map(|(_, after)| after).fold(self.published, u64::min)
+    }
+
+    /// Each parked lane, with the position after which its rows wait.
+    pub(super) fn parked(&self) -> impl Iterator<Item = (&Lane, u64)> {
+        self.parked.iter().map(|(lane, parking)| (lane, parking.after))
+    }
+
+    pub(super) fn is_parked(&self, lane: &Lane) -> bool {
+        self.parked.contains_key(lane)
+    }
+
+    /// Parks the rows of a lane that are not published yet. `topic` is the id of its topic.
+    pub(super) fn park(&mut self, lane: Lane, topic: TopicId) {
+        // The id of a topic is never 0, and is never used again.
+        let bookmark = 2 * topic.get() + u32::from(lane.is_scheduled);
+        self.parked.entry(lane).or_insert(Parking { bookmark, after: self.published });
+    }
+
+    /// The rows that are not parked are published up to this position.
+    pub(super) fn advance(&mut self, through: u64) {
+        self.published = self.published.max(through);
+    }
+
+    /// The rows of a parked lane are published up to this position. A lane that has caught up is no longer parked.
+    pub(super) fn advance_lane(&mut self, lane: &Lane, through: u64) {
+        if through >= self.published {
+            self.parked.remove(lane);
+        } else if let Some(parking) = self.parked.get_mut(lane) {
+            parking.after = parking.after.max(through);
+        }
+    }
+
+    /// An empty batch, which the cluster takes only if it still has this progress.
+    pub(super) fn next_batch(&self) -> SourceBatch {
+        SourceBatch::after(self.source_position)
+    }
+
+    /// Lets a batch store how this progress differs from `earlier`.
+    pub(super) fn store_with(&mut self, batch: &mut SourceBatch, earlier: &Self) {
+        self.source_position = self.published.max(earlier.source_position + 1);
+        let mut bookmarks = BTreeMap::new();
+        for (lane, parking) in &earlier.parked {
+            if !self.is_parked(lane) {
+                bookmarks.insert(parking.bookmark, Bytes::new());
+            }
+        }
+        for (lane, parking) in &self.parked {
+            if earlier.parked.get(lane) != Some(parking) {
+                bookmarks.insert(parking.bookmark, codec::encode(&(lane, parking.after)).into());
+            }
+        }
+        bookmarks.insert(PUBLISHED_BOOKMARK, codec::encode(&self.published).into());
+        batch.end_at(self.source_position, bookmarks);
+    }
+}
