@@ -172,7 +172,8 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
         (group("copier")["dead_letters"].take(), small.problem("disk_full")),
         (json!(0), None)
     );
-    node.publish("a neighbour").unwrap();
+    node.run("topic create t");
+    node.publish("neighbour").unwrap();
 }
 
 mod slow {
