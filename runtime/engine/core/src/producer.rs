@@ -18,6 +18,8 @@
 //!   each of them can be requested again.
 //! - A possibly stored batch is given up before the log forgets its producer. After that, sequence
 //!   number 0 would count as a first batch and be stored twice.
+//! - It is also given up before the log forgets ids. Its callers may have published its events again through another
+//!   process, and a late original would no longer count as their duplicate.
 //! - Replies can be lost, late or repeated. Only a refusal of a proposal refers to
 //!   one proposal for certain.
 
@@ -38,7 +40,7 @@ use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
 use tidings_types::layout::records::{RecordsBuilder, renumber};
 use tidings_types::limits::{
-    COMPRESSED_BATCH_BYTES_MIN, PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT,
+    COMPRESSED_BATCH_BYTES_MIN, DUPLICATE_WINDOW, PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT,
     PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_BYTES_IN_FLIGHT, PRODUCER_IDLE_MAX,
     PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
 };
@@ -57,10 +59,13 @@ pub use open_batches::{OpenBatches, refuse};
 /// Tokens of proposals start here. Other tokens of the driver must be smaller.
 const PROPOSAL_TOKEN_MIN: u64 = 1 << 63;
 
-/// How long a possibly stored batch is resent after its deadline. This is half of the time for
-/// which the log remembers a producer: the clock of the log can be 10 % slow, and entries can be
-/// delayed.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(PRODUCER_IDLE_MAX.as_secs() / 2);
+/// How long a possibly stored batch is resent after its deadline. Resending keeps it ahead of later batches, and no
+/// proposal is on its way for this long.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+
+// Both leave a wide margin, because the clock of the log can be 10 % off, and entries can be delayed.
+const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= PRODUCER_IDLE_MAX.as_secs());
+const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= DUPLICATE_WINDOW.as_secs());
 
 /// Whether a token identifies a proposal of a producer.
 pub(crate) const fn is_proposal(token: Token) -> bool {
@@ -76,7 +81,7 @@ pub struct Producer<R> {
     next_number: Sequence,
     /// The log has replied to a batch of this producer id.
     is_known: bool,
-    /// The log has forgotten the producer id, or soon will. It is replaced when all of its batches
+    /// The log has forgotten the producer id, or a batch was given up. The id is replaced when all of its batches
     /// have ended.
     is_renewing: bool,
     /// Sent batches without a reply: numbered batches first, each in the order of sending.
@@ -359,7 +364,7 @@ impl<R: Rng> Producer<R> {
         if !self.is_renewing {
             return;
         }
-        // The log can no longer detect repeats of these batches, so they must not be resent.
+        // The log may no longer detect repeats of these batches, so they must not be resent.
         self.in_flight.retain_mut(|batch| {
             let is_lost = batch.is_possibly_stored && batch.proposal.is_none();
             if is_lost {

@@ -658,6 +658,22 @@ fn old_batch_is_given_up() {
     assert_eq!(world.stored, [0, 1]);
 }
 
+/// The process is cut off for as long as the log remembers ids. Its callers have long published their events again
+/// through another process, so the batch would store them a second time.
+#[test]
+fn batch_is_not_resent_after_its_ids_are_forgotten() {
+    let mut world = World::led();
+    world.send_batch_now();
+    world.wire.clear();
+    world.set_has_leader(false);
+    world.pass(DUPLICATE_WINDOW);
+    world.set_has_leader(true);
+    world.send_batch_now();
+    world.settle();
+    assert_eq!(world.result(0), Some(&Err(PublishError::Unknown)));
+    assert_eq!(world.stored, [1]);
+}
+
 /// When the node stops, every caller must get a true result.
 #[test]
 fn stop_fails_all_batches() {
