@@ -64,7 +64,8 @@ mod slow {
     use super::*;
     use crate::verify::verify_in;
 
-    /// Returns the report, in which tidings itself must have kept its guarantees.
+    /// Returns the report, in which no event may be lost or out of order. Without the inbox, a handler can commit
+    /// twice, which also stores its emitted events twice.
     fn verify_shop(variant: &[&str], flags: &str) -> Value {
         let folder = Folder::new();
         copy_shop(&folder, variant);
@@ -72,7 +73,7 @@ mod slow {
         let flags = format!("-o json --project {FILE} {faults} {flags}");
         let report = verify_in(&folder, &flags).end().json();
         println!("{report:#}{}", report["final_check"]["output"].as_str().unwrap_or_default());
-        assert_eq!(report["violations"], Value::Array(Vec::new()));
+        assert_eq!((number(&report["missing"]), number(&report["out_of_order"])), (0, 0));
         assert!(0 < number(&report["faults"]["crash of postgres"]));
         report
     }

@@ -2,6 +2,7 @@
 
 mod libraries;
 mod programs;
+mod sagas;
 mod verdicts;
 
 use std::process::Command;

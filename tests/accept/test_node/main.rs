@@ -105,6 +105,7 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "billing" => node.service(|| parcels::Billing),
         "billing-and-refunds" => node.service(|| parcels::Billing).service(|| parcels::Refunds),
         "batches" => node.service(|| parcels::Archive).service(|| parcels::Cache),
+        "chain" => node.service(|| parcels::Labels).service(|| parcels::Tracking),
         "saga" => node.service(|| parcels::Reminders),
         other => panic!("there are no services {other}"),
     };

@@ -157,3 +157,48 @@ impl Reminders {
         Ok(())
     }
 }
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "labels", type = "label.printed.v1", key = parcel)]
+struct LabelPrinted {
+    parcel: String,
+}
+
+/// The first step of a chain.
+pub(crate) struct Labels;
+
+impl Service for Labels {
+    const GROUP: &'static str = "labels";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::booked)
+    }
+}
+
+impl Labels {
+    async fn booked(&mut self, Booked { parcel, .. }: Booked, cx: &mut Cx) -> Handled {
+        cx.emit(LabelPrinted { parcel });
+        Ok(())
+    }
+}
+
+/// Gets each booking, and then its label from another topic.
+pub(crate) struct Tracking;
+
+impl Service for Tracking {
+    const GROUP: &'static str = "tracking";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.on(Self::booked).on(Self::printed)
+    }
+}
+
+impl Tracking {
+    async fn booked(&mut self, _: Booked, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+
+    async fn printed(&mut self, _: LabelPrinted, _: &mut Cx) -> Handled {
+        Ok(())
+    }
+}

@@ -109,14 +109,36 @@ fn a_saga_with_timers_passes_and_the_verdict_names_the_programs_that_did_not_run
     for part in [
         "\nPASS without nightly, the handlers of catalog ",
         "passed    the final check",
-        "on tidings.timers.reminders",
         "faults of --kill-every",
     ] {
         assert!(text.contains(part), "{part}: {text}");
     }
-    assert!(!text.contains("never ran"), "{text}");
+    assert!(!text.contains("never ran") && !text.contains("order and repeats"), "{text}");
+    assert!(number(&report["from_programs"]) > 0, "the timers are not judged: {text}");
     let left_out = report["programs_left_out"].as_object().unwrap();
     assert_eq!(left_out.keys().collect::<Vec<_>>(), ["nightly"]);
+}
+
+/// The program is a node in the first run, and an instance in the second run.
+#[test]
+#[ignore = "acceptance"]
+fn a_program_that_exits_at_its_start_fails_with_its_last_words() {
+    let folder = Folder::new();
+    folder.write_script("broken", "echo no DATABASE_URL >&2; exit 3");
+    folder.write("verify.toml", "load = 'true'");
+    folder.write(
+        "project.toml",
+        "nodes = 1\n[services.shop]\ncommand = ['./broken']\nconsume = { shop = ['a'] }",
+    );
+    for (flags, name) in
+        [("--publish verify.toml -- ./broken", "n1"), ("--project project.toml", "shop.1")]
+    {
+        let report = verify_in(&folder, &format!("-o json {flags}")).exits_with(1).json();
+        assert_fails(
+            &report,
+            &[&format!("{name} exited at its start: exit status: 3"), "no DATABASE_URL"],
+        );
+    }
 }
 
 mod slow {

@@ -19,7 +19,7 @@ pub(crate) mod log_order;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::facts::dense_ids::DenseIds;
-use crate::history::{Event, HandlerOutcome, Key, Line, RunInfo};
+use crate::history::{Event, HandlerOutcome, Key, Line, PROGRAMS, RunInfo};
 
 /// A library starts no event whose lease may expire within this time.
 const LEASE_LEFT_MIN_US: u64 = 2_000_000;
@@ -81,6 +81,13 @@ pub(crate) struct Call<'a> {
     pub(crate) place: Option<u64>,
     pub(crate) events: &'a [(Event, Key)],
     pub(crate) result: CallResult,
+}
+
+impl Call<'_> {
+    /// Whether the run has made this call, and so has waited for its result.
+    pub(crate) const fn is_of_run(&self) -> bool {
+        self.line != usize::MAX && self.publisher != PROGRAMS
+    }
 }
 
 /// The result that the caller received.
@@ -296,6 +303,11 @@ impl Facts<'_> {
     /// The call with this id.
     pub(crate) fn call_of(&self, op: u64) -> Option<&Call<'_>> {
         self.calls.get(self.ops.idx(op)?).filter(|call| call.line != usize::MAX)
+    }
+
+    /// The call that stands for the publish of an event by [`PROGRAMS`].
+    pub(crate) fn call_of_programs(&self, sent: &Sent) -> Option<&Call<'_>> {
+        self.calls.get(sent.call?).filter(|call| call.publisher == PROGRAMS)
     }
 
     /// Group, topic and offset of a handling.

@@ -15,6 +15,12 @@ pub mod jsonl;
 /// run.
 pub type Event = u64;
 
+/// The publisher of the events that the run does not publish itself: those of a user's load, of handlers and of timers.
+///
+/// Nobody sees such a call. Its [`HistoryEvent::Publish`] stands at a time before which the event cannot have been in
+/// the log, and it has no result. The event counts as acknowledged if the log of any node has it.
+pub const PROGRAMS: u32 = u32::MAX;
+
 /// The partition of an offset. If a topic has partitions, the upper 24 bits of its offsets say which.
 pub(crate) const fn partition_of(offset: u64) -> u64 {
     offset >> 40

@@ -46,7 +46,7 @@
 //!   that passes the event.
 //! - `Read` lines precede their `ReadThrough`; if a node is read twice, the second read counts.
 //! - Events that a handler emits are a `Publish` too, without a sequence number and, if nobody waits for
-//!   it, without a result.
+//!   it, without a result. If the writer sees only the stored event, its publisher is [`history::PROGRAMS`].
 //! - Two handlings of one event that may overlap never have the same node and worker.
 //! - Dead letters are listed once, completely, and at the end.
 //! - Ends are recorded: without `Down`, `WorkerGone` or `Removed` a handler is assumed to run for ever.

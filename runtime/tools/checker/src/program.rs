@@ -18,7 +18,7 @@ pub struct ProgramSummary {
     pub allowed: BTreeMap<String, Allowance>,
     /// Set if the user has a final check.
     pub check: Option<FinalCheck>,
-    /// The failures of the user's load command and outboxes.
+    /// The failures at the start of the user's programs, and those of its load command and outboxes.
     #[serde(default)]
     pub source_failures: Vec<ProgramFailure>,
 }
@@ -63,8 +63,11 @@ pub struct GroupSummary {
     pub n_succeeded: u64,
     /// The topics on whose events handlers have started.
     pub topics_started: BTreeSet<String>,
-    /// The topics with deliveries that are not in the history, such as emitted events and timers.
+    /// The topics with deliveries that are not in the history, such as those that only a new version reads.
     pub topics_unrecorded: BTreeSet<String>,
+    /// Deliveries that are not in the history, because their events came after the drain or are no longer in the log.
+    #[serde(default)]
+    pub n_unrecorded: u64,
     /// Timers that had not fired at the end.
     pub n_timers: u64,
     /// Set if a deploy or a canary has run another version of its program.
@@ -169,6 +172,12 @@ impl ProgramSummary {
                 let topics = Vec::from_iter(group.topics_unrecorded.iter().cloned()).join(", ");
                 parts.push(format!(
                     "order and repeats of the events that {name} got from programs and timers, on {topics}"
+                ));
+            }
+            if group.n_unrecorded > 0 {
+                parts.push(format!(
+                    "deliveries to {name} of events that came after the drain, or that are deleted: {}",
+                    group.n_unrecorded
                 ));
             }
             // The timer topic of a group has the name of the group after the topic of its handler.

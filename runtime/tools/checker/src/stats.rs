@@ -25,6 +25,8 @@ pub struct HistoryStats {
     pub unknown_not_stored: u64,
     /// Events whose publish was refused.
     pub refused: u64,
+    /// Events that the run did not publish itself: those of a user's load, of handlers and of timers.
+    pub from_programs: u64,
     /// Handlings that started.
     pub delivered: u64,
     /// The number of `delivered` events that the group had started before.
@@ -52,20 +54,32 @@ pub struct HistoryStats {
     /// Faults that took effect.
     pub faults_installed: u64,
     /// The number of `faults_installed` that had an acknowledged publish in flight within half a
-    /// second.
+    /// second. If only programs publish, a delivery counts instead.
     pub faults_overlapped: u64,
     /// Faults that were skipped or whose effect is unknown.
     pub faults_skipped: u64,
 }
 
 impl HistoryStats {
+    /// Whether all events come from programs, so that the history has no acknowledgements.
+    pub const fn has_only_programs(&self) -> bool {
+        self.calls == 0 && self.from_programs > 0
+    }
+
+    /// What the `faults_overlapped` have overlapped, as a phrase.
+    pub const fn activity(&self) -> &'static str {
+        if self.has_only_programs() { "a delivery" } else { "an acknowledged publish" }
+    }
+
     /// Computes all counts except the counts that the invariants add: missing, out of order,
     /// duplicates' bound.
     pub(crate) fn of(facts: &Facts<'_>) -> Self {
-        let calls = facts.calls.iter().filter(|call| call.line != usize::MAX).count() as u64;
+        let calls = facts.calls.iter().filter(|call| call.is_of_run()).count() as u64;
         let mut stats = Self { calls, late_starts: facts.n_late_starts, ..Self::default() };
         for sent in facts.sent.iter().filter(|sent| sent.call.is_some()) {
-            if sent.acked.is_some() {
+            if facts.call_of_programs(sent).is_some() {
+                stats.from_programs += 1;
+            } else if sent.acked.is_some() {
                 stats.acknowledged += 1;
             } else if sent.n_refused == sent.n_calls {
                 stats.refused += 1;
@@ -104,6 +118,9 @@ impl HistoryStats {
             _ => None,
         };
         let mut acked: Vec<(u64, u64)> = facts.calls.iter().filter_map(told).collect();
+        if self.has_only_programs() {
+            acked.extend(facts.handlings.iter().map(|it| (at_us(it.line), at_us(it.line))));
+        }
         acked.sort_unstable();
         // From here on: the time at which the last of all calls up to this call had its result.
         let mut latest = 0;

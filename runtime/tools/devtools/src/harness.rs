@@ -27,11 +27,15 @@ mod in_flight;
 
 mod handlers;
 
+mod program_events;
+
 mod journal;
 
 pub mod services;
 
 pub mod publish;
+
+pub mod user_command;
 
 pub mod nemesis;
 
@@ -42,8 +46,6 @@ pub mod broker;
 mod breaker;
 
 mod outboxes;
-
-pub mod user_command;
 
 pub mod run;
 

@@ -235,7 +235,7 @@ pub struct Args {
     /// Data directory, new or empty, which is kept; by default a temporary one
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Events to publish to your services: a file with topic, type, rate, keys and data
+    /// Events to publish to your services: a file with topic, type, rate, keys and data, or with a load command
     ///
     /// For --project, the default is verify.toml beside the project file.
     ///
@@ -450,7 +450,7 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let (plan, dir, _held) = plan(&args, project.as_ref(), seed)?;
     let (output, history) = (&context.output, plan.history.clone());
     output.hint(&format!(
-        "{}, fdatasync before each ack   seed {seed}\n{} events/s for {}, {} faults planned",
+        "{}, fdatasync before each ack   seed {seed}\n{} for {}, {} faults planned",
         match (&args.broker, plan.system.n_first) {
             (Some(_), n_nodes) if args.cells.is_some() =>
                 format!("{n_nodes} nodes in {} cells", plan.system.n_cells),
@@ -458,7 +458,10 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
             (None, 1) => "one node".to_owned(),
             (None, n_nodes) => format!("{n_nodes} nodes"),
         },
-        plan.workload.rate(),
+        match plan.workload.rate() {
+            0 => "your load".to_owned(),
+            rate => format!("{rate} events/s"),
+        },
         show_duration(args.wall),
         plan.planned.len()
     ));
@@ -515,6 +518,12 @@ fn plan(
         }
     };
     let workload = Workload { seed, wall, streams };
+    if workload.rate() == 0 && args.broker.is_some() {
+        return Err(CliError::Usage {
+            what: "with --broker, only the events of a [[publish]] can be checked".to_owned(),
+            help: "add a [[publish]] for each topic that the broker stores",
+        });
+    }
     let n_first = if args.is_stateless() { args.processes } else { n_nodes };
     let faults = args.faults(n_first, &programs(args, project, &workload)?.1);
     let planned = plan_faults(args, seed, faults);

@@ -1,7 +1,7 @@
 //! The order of events across topics, as far as a history shows it.
 //!
 //! Offsets order the events of one topic only. An event of another topic is earlier in the log if a
-//! node placed it first, or if it was acknowledged before the later event was published.
+//! node placed it first, or if it was acknowledged or delivered before the later event was published.
 
 use std::collections::BTreeMap;
 
@@ -22,11 +22,12 @@ impl LogOrder {
     pub(crate) fn of(facts: &Facts<'_>) -> Self {
         let placed = first_placed(facts);
         let mut order = Self::default();
-        for (sent, placed) in facts.sent.iter().zip(placed) {
+        for ((sent, placed), started) in facts.sent.iter().zip(placed).zip(first_started(facts)) {
             let call = sent.call.and_then(|call| facts.calls.get(call));
             order.earliest.push(placed.or(call.map(|call| call.line)).unwrap_or_default());
             if let Some(place) = sent.place {
-                let known = placed.into_iter().chain(sent.acked.map(|(line, _)| line)).min();
+                let acked = sent.acked.map(|(line, _)| line);
+                let known = [placed, acked, started].into_iter().flatten().min();
                 let events = order.of_key.entry((sent.topic, sent.key)).or_default();
                 events.push((known.unwrap_or(usize::MAX), place));
             }
@@ -49,6 +50,17 @@ impl LogOrder {
         let n_before = events.partition_point(|(line, _)| line < earliest);
         events.get(n_before.checked_sub(1)?).map(|(_, place)| *place)
     }
+}
+
+/// By event idx, the first line at which any handler started it.
+fn first_started(facts: &Facts<'_>) -> Vec<Option<usize>> {
+    let mut started = vec![None; facts.sent.len()];
+    for handling in &facts.handlings {
+        if let Some(started) = started.get_mut(handling.event) {
+            started.get_or_insert(handling.line);
+        }
+    }
+    started
 }
 
 /// By event idx, the first line at which a node gave it an offset.

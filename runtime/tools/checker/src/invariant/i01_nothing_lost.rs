@@ -1,14 +1,15 @@
 //! I1: no acknowledged event is lost.
 //!
 //! For a user: an event for which `publish` returned `Ok` is in the log of every replica, and every
-//! group that subscribes to the topic has handled it successfully or holds it as a dead letter.
+//! group that subscribes to the topic has handled it successfully or holds it as a dead letter. The same holds for
+//! an event of a program, such as an emitted event, that the log of any node has.
 //!
 //! Logs are checked where a node was read completely, from its first retained offset on, and for
 //! events acknowledged before that. Groups are checked only in runs that ended normally, because
 //! before the end an event may still be in flight. A dead letter counts only if it is listed: an
 //! event that is settled as a dead letter and not listed is lost.
 
-use crate::facts::{EventFacts, Facts, NodeLog, Topic};
+use crate::facts::{EventFacts, Facts, NodeLog, Sent, Topic};
 use crate::findings::{Breaks, Findings, Point};
 use crate::violation::Invariant;
 
@@ -41,10 +42,18 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     findings.report(Invariant::I1, search.breaks);
 }
 
+/// The line from which an event must not be lost, and its offset.
+fn promise(facts: &Facts<'_>, sent: &Sent) -> Option<(usize, u64)> {
+    match facts.call_of_programs(sent) {
+        Some(call) => Some((call.line, facts.offset(sent.topic, sent.place?))),
+        None => sent.acked,
+    }
+}
+
 fn acked_by_topic(facts: &Facts<'_>) -> Vec<Vec<Acked>> {
     let mut by_topic = vec![Vec::new(); facts.topics.len()];
     for (event, sent) in facts.sent.iter().enumerate() {
-        let Some((line, offset)) = sent.acked else { continue };
+        let Some((line, offset)) = promise(facts, sent) else { continue };
         if let Some(acked) = by_topic.get_mut(sent.topic) {
             acked.push((offset, event, line));
         }
@@ -86,7 +95,7 @@ impl Search<'_> {
         let acked = acked.get(subscription.topic).map_or(&[][..], Vec::as_slice);
         let is_there = |event: usize| {
             let sent = facts.sent.get(event);
-            let offset = sent.and_then(|sent| sent.acked).map(|acked| acked.1);
+            let offset = sent.and_then(|sent| promise(facts, sent)).map(|(_, offset)| offset);
             is_over(topic, &subscription.event_facts, offset)
         };
         let whose = || format!("group {}, as success or dead letter", subscription.group);

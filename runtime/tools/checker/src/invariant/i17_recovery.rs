@@ -42,8 +42,8 @@ fn publishes(
     end: usize,
 ) {
     let at_us = |line: usize| facts.lines.get(line).map_or(0, |line| line.at_us);
-    let is_after = |line: usize| healed < line && line != usize::MAX;
-    let mut after = facts.calls.iter().filter(|call| is_after(call.line)).peekable();
+    let mut after =
+        facts.calls.iter().filter(|call| call.is_of_run() && call.line > healed).peekable();
     if after.peek().is_none() {
         return findings.not_checked(Invariant::I17, "publishing: nobody tried after the faults");
     }

@@ -20,15 +20,16 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let Some(run) = facts.run else {
         return doubt("the plan of the run is unknown: its history has no first line".to_owned());
     };
-    if tally.acknowledged < run.acknowledged_min {
-        let (n, min) = (tally.acknowledged, run.acknowledged_min);
+    let n_stored = if tally.has_only_programs() { tally.from_programs } else { tally.acknowledged };
+    if n_stored < run.acknowledged_min {
+        let (n, min) = (n_stored, run.acknowledged_min);
         doubt(format!("{n} events were acknowledged, and at least {min} should have been"));
     }
     if tally.faults_overlapped < run.faults_min {
         let (n, min) = (tally.faults_overlapped, run.faults_min);
-        let installed = tally.faults_installed;
+        let (installed, activity) = (tally.faults_installed, tally.activity());
         doubt(format!(
-            "{n} faults of {installed} that took hold overlapped an acknowledged publish, and at least {min} should have"
+            "{n} faults of {installed} that took hold overlapped {activity}, and at least {min} should have"
         ));
     }
 }

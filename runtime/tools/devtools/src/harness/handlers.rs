@@ -19,6 +19,11 @@ impl Handlers {
         if is_new_version { &mut self.new } else { &mut self.first }.insert(handler);
     }
 
+    /// Whether the first version of the service has a handler for the topic.
+    pub(super) fn reads(&self, topic: &str) -> bool {
+        self.first.iter().any(|(pattern, _)| matches_pattern(pattern, topic))
+    }
+
     /// Whether the service reads the topic from the start, and has a version without a handler for the type.
     pub(super) fn may_ignore(&self, topic: &str, kind: &str) -> bool {
         let reads = |handler: &Handler| matches_pattern(&handler.0, topic);
@@ -26,7 +31,7 @@ impl Handlers {
             !version.is_empty()
                 && !version.iter().any(|it| reads(it) && matches_pattern(&it.1, kind))
         };
-        self.first.iter().any(reads) && (lacks(&self.first) || lacks(&self.new))
+        self.reads(topic) && (lacks(&self.first) || lacks(&self.new))
     }
 
     /// The handlers that only the new version has.

@@ -1,6 +1,6 @@
 //! Which events a process may have had in flight when it ended: the bound for duplicates.
 //!
-//! Only events of the run are known here. A topic can also have events that services emitted and
+//! Only events of the history are known here. A topic can also have other events, and
 //! events without a handler, so a count of settled events does not say how many of ours are settled.
 
 use std::collections::{BTreeMap, BTreeSet};

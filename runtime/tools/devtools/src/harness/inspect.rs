@@ -1,6 +1,7 @@
 //! Queries the nodes: ack floors during the run, and everything that they hold after the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tidings::api::{
     DeadLetterInfo, DeadLetterList, DeadLetterQuery, EventInfo, GroupInfo, PageQuery, Request,
     StatusInfo,
 };
+use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::HistoryEvent;
 use tidings_client::Connection;
 use tidings_types::name::{GroupOwner, service_of};
@@ -80,13 +82,12 @@ impl Inspector {
                 }
             });
         }
-        let names = self.journal.names();
         for group in &groups {
             if let Some(state) = &group.keyed_state {
                 self.journal.update_group(&group.name, |summary| summary.n_timers = state.timers);
             }
             for subscription in &group.subscriptions {
-                let place = names.group(&group.name).zip(names.topic(&subscription.topic));
+                let place = self.journal.subscription(&group.name, &subscription.topic);
                 let Some(place) = place else { continue };
                 let Some((floor, end)) = subscription.ack_floor.zip(subscription.end) else {
                     continue;
@@ -127,8 +128,12 @@ impl Inspector {
         show: impl Fn(u64),
     ) -> Result<Vec<GroupInfo>, NoAnswer> {
         let (mut progress_at, mut n_before, mut n_finished) = (Instant::now(), u64::MAX, 0);
+        let mut backlog = Backlog::default();
         loop {
             let mut groups = self.groups().await?;
+            if backlog.has_shrunk(&groups) {
+                progress_at = Instant::now();
+            }
             groups.retain(|group| 0 < group.lag);
             let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
@@ -149,8 +154,13 @@ impl Inspector {
         }
     }
 
-    /// Reads all topics.
+    /// Reads all topics, after the drain.
     pub(super) async fn read(&mut self) -> Result<(), NoAnswer> {
+        self.journal.with_program_events(|events| {
+            for (&(_, topic), &floor) in &self.floors {
+                events.end_topic_at(topic, floor);
+            }
+        });
         for (number, name) in (1..).zip(self.journal.names().topics) {
             let topic = self.call(ShowTopic::request(&name)).await?;
             let (start, end) = (topic.start, topic.end);
@@ -164,6 +174,9 @@ impl Inspector {
                 next = page.next.ok_or("a page does not say where the next page begins")?;
                 page.events.iter().for_each(|event| self.tell_read(number, event));
             }
+            self.journal.with_program_events(|events| {
+                events.read_through(number, start, topic.retention.compact)
+            });
             let (node, topic) = (self.node, number);
             self.recorder.record(HistoryEvent::ReadThrough { node, topic, start, end });
         }
@@ -172,7 +185,6 @@ impl Inspector {
 
     /// Records the dead letters of every group.
     pub(super) async fn dead_letters(&mut self) -> Result<(), NoAnswer> {
-        let names = self.journal.names();
         for group in self.groups().await? {
             let listed = self.list_dead_letters(&group.name).await?;
             let places: BTreeSet<_> =
@@ -182,10 +194,11 @@ impl Inspector {
                 return Err(format!("{name} lists {n_listed} of {n_dead} dead letters").into());
             }
             for dead_letter in &listed {
-                let place = names.group(&group.name).zip(names.topic(&dead_letter.topic));
-                place
-                    .into_iter()
-                    .for_each(|(group, topic)| self.tell_dead(group, topic, dead_letter));
+                if let Some((group, topic)) =
+                    self.journal.subscription(&group.name, &dead_letter.topic)
+                {
+                    self.tell_dead(group, topic, dead_letter);
+                }
                 self.count_dead(dead_letter);
             }
         }
@@ -239,23 +252,34 @@ impl Inspector {
     }
 
     fn tell_read(&self, topic: u32, info: &EventInfo) {
-        // Services may publish events of their own.
-        if let Some((event, is_whole)) = self.workload.recognise(info) {
-            let (node, offset) = (self.node, info.offset);
-            self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
+        let (node, offset) = (self.node, info.offset);
+        match self.workload.recognise(info) {
+            Some((event, is_whole)) => {
+                self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
+            }
+            None => {
+                self.journal.with_program_events(|events| events.read(now_us(), node, topic, info))
+            }
         }
     }
 
     fn tell_dead(&self, group: u32, topic: u32, dead_letter: &DeadLetterInfo) {
-        let Some((event, _)) = self.workload.recognise(&dead_letter.event) else { return };
-        self.recorder.record(HistoryEvent::DeadLetter {
+        let EventInfo { offset, ref id, .. } = dead_letter.event;
+        let line = |event| HistoryEvent::DeadLetter {
             group,
             topic,
-            offset: dead_letter.event.offset,
+            offset,
             event,
             attempts: dead_letter.attempts,
             is_fatal: dead_letter.reason != "attempts_exhausted",
-        });
+        };
+        match self.workload.number_of(id) {
+            Some(event) => self.recorder.record(line(event)),
+            None => self.journal.with_program_events(|events| {
+                let event = events.number(topic, offset, id);
+                events.hold(now_us(), line(event));
+            }),
+        }
     }
 
     fn is_of_one_instance(&self, group: &str) -> bool {
@@ -264,5 +288,31 @@ impl Inspector {
             Some(GroupOwner::Directory(_)) => self.journal.is_of_client(group),
             None => false,
         }
+    }
+}
+
+/// The events that were stored when a drain began. Working them off is progress, even if the lag grows meanwhile.
+#[derive(Default)]
+struct Backlog {
+    /// The offsets that are left, by group and topic.
+    left: BTreeMap<(String, String), Range<u64>>,
+}
+
+impl Backlog {
+    /// Whether an ack floor has passed one of these events since the last call.
+    fn has_shrunk(&mut self, groups: &[GroupInfo]) -> bool {
+        let mut has_shrunk = false;
+        for group in groups {
+            for subscription in &group.subscriptions {
+                let Some((floor, end)) = subscription.ack_floor.zip(subscription.end) else {
+                    continue;
+                };
+                let names = (group.name.clone(), subscription.topic.clone());
+                let left = self.left.entry(names).or_insert(floor..end);
+                has_shrunk |= !left.is_empty() && floor > left.start;
+                left.start = floor;
+            }
+        }
+        has_shrunk
     }
 }

@@ -11,23 +11,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use tidings_admin::handler_journal::{HandlerStep, JournalEntry, JournalLine, parse};
-use tidings_checker::history::{HandlerOutcome, HistoryEvent};
+use tidings_checker::history::{HandlerOutcome, HistoryEvent, Line};
 use tidings_checker::program::{GroupSummary, ProgramSummary};
-use tidings_types::name::service_of;
+use tidings_types::name::{TopicName, service_of};
 use tidings_types::timer::EXPIRY_TYPE;
 use tokio::sync::watch;
 
 use crate::harness::handlers::{Handler, Handlers};
 use crate::harness::in_flight::{InFlight, Position, Subscription};
 use crate::harness::load::Address;
+use crate::harness::program_events::{LINE_EVENTS_MAX, ProgramEvents};
 use crate::harness::recorder::Recorder;
-use crate::harness::workload::{Workload, number_of};
+use crate::harness::workload::Workload;
 
 /// Most worker incarnations in one process.
 const WORKERS_OF_PROCESS: u64 = 1 << 32;
 /// More than the events by which the last batch can exceed the workload.
 const EVENTS_BEYOND_END: u64 = 1_000;
-const LINE_EVENTS_MAX: usize = 10_000;
 /// How long the rest of a journal may take after the end of its process.
 const REST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,6 +46,36 @@ impl Names {
     pub(super) fn topic(&self, name: &str) -> Option<u32> {
         (1..).zip(&self.topics).find(|(_, topic)| *topic == name).map(|(idx, _)| idx)
     }
+
+    /// Tells a user what the numbers in a violation mean.
+    pub(super) fn legend(&self) -> String {
+        let list = |names: &[String]| {
+            Vec::from_iter((1..).zip(names).map(|(idx, name)| format!("{idx} {name}"))).join(", ")
+        };
+        format!(
+            "the history has the groups {}, and the topics {}",
+            list(&self.groups),
+            list(&self.topics)
+        )
+    }
+}
+
+/// The index of a name, counted from 1. A new name is added.
+fn intern(names: &mut Vec<String>, name: &str) -> u32 {
+    let idx = names.iter().position(|known| known == name).unwrap_or_else(|| {
+        names.push(name.to_owned());
+        names.len() - 1
+    });
+    idx as u32 + 1
+}
+
+/// A subscription that exists when the load begins.
+#[derive(Debug)]
+pub(super) struct FirstSubscription {
+    pub(super) group: String,
+    pub(super) topic: String,
+    /// Its ack floor at that time.
+    pub(super) floor: u64,
 }
 
 /// The journals of all runs of all nodes. Cheap to clone.
@@ -73,11 +103,22 @@ struct Inner {
     n_started_by_stream: BTreeMap<usize, u64>,
     /// Handlers of each service, and how often they started on any event.
     services: BTreeMap<String, GroupSummary>,
-    /// Recorded handlers that still run: node, worker, topic and offset.
-    running: BTreeSet<(u32, u64, u32, u64)>,
+    /// Recorded handlers that still run, by node, worker, topic and offset.
+    running: BTreeMap<(u32, u64, u32, u64), Origin>,
+    /// Set if the history also has the events that the run does not publish itself.
+    program_events: Option<ProgramEvents>,
+    /// The entries that wait until the subscriptions are known, each with its node and its process.
+    early_entries: Option<Vec<(u32, u64, JournalEntry)>>,
     n_handlers: u64,
     n_finished: u64,
     n_garbled: u64,
+}
+
+/// Who has published an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    Run,
+    Program,
 }
 
 #[derive(Debug, Default)]
@@ -117,7 +158,9 @@ impl Journal {
             ignorable: BTreeSet::new(),
             n_started_by_stream: BTreeMap::new(),
             services: BTreeMap::new(),
-            running: BTreeSet::new(),
+            running: BTreeMap::new(),
+            program_events: None,
+            early_entries: Some(Vec::new()),
             n_handlers: 0,
             n_finished: 0,
             n_garbled: 0,
@@ -153,7 +196,10 @@ impl Journal {
         // A line without an end was cut off by a crash.
         while stream.read_line(&mut line).is_ok() && line.ends_with('\n') {
             self.lock(|inner| match parse(&line) {
-                Some(JournalLine::Entry(entry)) => inner.record(node, process, &entry),
+                Some(JournalLine::Entry(entry)) => match &mut inner.early_entries {
+                    Some(early) => early.push((node, process, entry)),
+                    None => inner.record(node, process, &entry),
+                },
                 Some(JournalLine::Replay { group }) => inner.service(&group).replays = true,
                 // The author has not written this handler.
                 Some(JournalLine::Handler { kind, .. }) if kind == EXPIRY_TYPE => {}
@@ -166,10 +212,47 @@ impl Journal {
         }
     }
 
-    /// From now on, the handlers of these groups are recorded.
-    pub(super) fn set_groups(&self, groups: Vec<String>) {
-        self.lock(|inner| inner.names.groups = groups);
-        self.lock(Inner::record_ignorable);
+    /// Lets the history also have the events that the run does not publish itself.
+    pub(super) fn follow_program_events(&self) {
+        self.lock(|inner| inner.program_events = Some(ProgramEvents::default()));
+    }
+
+    /// Does nothing unless the journal follows the events of programs.
+    pub(super) fn with_program_events(&self, act: impl FnOnce(&mut ProgramEvents)) {
+        self.lock(|inner| inner.program_events.as_mut().map(act));
+    }
+
+    /// Adds the events of programs to the history. The logs must have been read, and the processes must have ended.
+    pub(super) fn record_program_events(&self) {
+        self.lock(Inner::record_program_events);
+    }
+
+    /// Starts to record the handlers of these subscriptions, as far as the history has their topics. Returns the
+    /// groups of the history, each with its topics.
+    pub(super) fn set_subscriptions(
+        &self,
+        subscriptions: Vec<FirstSubscription>,
+    ) -> Vec<(u32, Vec<u32>)> {
+        self.lock(|inner| {
+            let mut groups = BTreeMap::<u32, Vec<u32>>::new();
+            for FirstSubscription { group, topic, floor } in subscriptions {
+                if inner.program_events.is_none() && inner.names.topic(&topic).is_none() {
+                    continue;
+                }
+                let (group, topic) = inner.add_subscription(&group, &topic, floor);
+                groups.entry(group).or_default().push(topic);
+            }
+            inner.record_ignorable();
+            for (node, process, entry) in inner.early_entries.take().unwrap_or_default() {
+                inner.record(node, process, &entry);
+            }
+            groups.into_iter().collect()
+        })
+    }
+
+    /// The numbers of a group and a topic, if the history has this subscription.
+    pub(super) fn subscription(&self, group: &str, topic: &str) -> Option<Subscription> {
+        self.lock(|inner| inner.subscription(group, topic))
     }
 
     pub(super) fn add_client_service(&self, service: String) {
@@ -355,6 +438,50 @@ impl Inner {
         }
     }
 
+    fn add_subscription(&mut self, group: &str, topic: &str, floor: u64) -> Subscription {
+        let subscription =
+            (intern(&mut self.names.groups, group), intern(&mut self.names.topics, topic));
+        if let Some(events) = &mut self.program_events {
+            events.add_subscription(subscription, floor);
+        }
+        subscription
+    }
+
+    /// The history has the subscriptions of its groups to the topics of the workload. If it follows the events of
+    /// programs, it also has all other subscriptions of the first version, even to topics that are created later.
+    fn subscription(&mut self, group: &str, topic: &str) -> Option<Subscription> {
+        let group_number = self.names.group(group)?;
+        let known = self.names.topic(topic).map(|topic| (group_number, topic));
+        let Some(events) = &self.program_events else { return known };
+        if known.is_some_and(|it| events.has_subscription(it)) {
+            return known;
+        }
+        let is_read = self.handlers.get(service_of(group).0).is_some_and(|it| it.reads(topic));
+        let is_published = self.workload.streams.iter().any(|stream| stream.topic == topic);
+        (is_read || is_published).then(|| self.add_subscription(group, topic, 0))
+    }
+
+    fn record_program_events(&mut self) {
+        let Some(events) = self.program_events.take() else { return };
+        let name = |names: &[String], number: u32| {
+            names.get(number as usize - 1).expect("names are numbered from 1").clone()
+        };
+        let finished = events.finish(|(group, topic), kind| {
+            let (group, topic) = (name(&self.names.groups, group), name(&self.names.topics, topic));
+            // A node passes over cancelled timers, and no client gets a type for which it has no handler.
+            TopicName::new(topic.as_str()).is_ok_and(|topic| topic.is_internal())
+                || self.client_services.contains(&group)
+                    && self.handlers.get(&group).is_some_and(|it| it.may_ignore(&topic, kind))
+        });
+        for Line { at_us, seen } in finished.lines {
+            self.recorder.record_at(at_us, seen);
+        }
+        for (group, n_deliveries) in finished.n_left_out {
+            let group = name(&self.names.groups, group);
+            self.service(&group).n_unrecorded += n_deliveries;
+        }
+    }
+
     /// Names the events of the run for which a client has no handler, because no journal will have them.
     fn record_ignorable(&mut self) {
         let Self { names, client_services, handlers, workload, ignorable, recorder, .. } = self;
@@ -381,7 +508,7 @@ impl Inner {
     /// Returns how many events of the ended process may be unsettled, and how many handlers still ran.
     fn end_process(&mut self, node: u32) -> (u64, u64) {
         let n_before = self.running.len();
-        self.running.retain(|(of_node, ..)| *of_node != node);
+        self.running.retain(|(of_node, ..), _| *of_node != node);
         (self.in_flight.end_process(node), (n_before - self.running.len()) as u64)
     }
 
@@ -390,9 +517,11 @@ impl Inner {
         &mut self,
         node: u32,
         JournalEntry { group, topic, step, .. }: &JournalEntry,
-        is_of_run: bool,
+        is_subscribed: bool,
     ) {
         let is_new = self.node(node).has_new_version;
+        let (workload, has_program_events) =
+            (Arc::clone(&self.workload), self.program_events.is_some());
         let (service, n_succeeded) = (self.service(group), u64::from(*step == HandlerStep::Done));
         service.n_succeeded += n_succeeded;
         if is_new {
@@ -404,65 +533,90 @@ impl Inner {
         let HandlerStep::Start { id, .. } = step else { return };
         service.n_started += 1;
         service.topics_started.insert(topic.clone());
-        if !is_of_run || number_of(id).is_none() {
+        let event = workload.number_of(id);
+        if !is_subscribed || event.is_none() && !has_program_events {
             service.topics_unrecorded.insert(topic.clone());
         }
-        if let Some(event) = number_of(id) {
-            *self.n_started_by_stream.entry(self.workload.place(event).0).or_default() += 1;
+        if let Some(event) = event {
+            *self.n_started_by_stream.entry(workload.place(event).0).or_default() += 1;
         }
     }
 
-    /// Adds a line to the history. Groups that joined later, and events that other publishers have
-    /// published, are left out.
+    /// Adds a line to the history, unless its subscription or its event is not in the history.
     fn record(&mut self, node: u32, process: u64, entry: &JournalEntry) {
         let JournalEntry { at_us, worker: number, offset, .. } = *entry;
-        let place = self.names.group(&entry.group).zip(self.names.topic(&entry.topic));
-        self.count(node, entry, place.is_some());
-        let Some((group, topic)) = place else { return };
+        let subscription = self.subscription(&entry.group, &entry.topic);
+        self.count(node, entry, subscription.is_some());
+        let Some((group, topic)) = subscription else { return };
+        if let Some(events) = &mut self.program_events {
+            events.note_cause(entry);
+        }
         let worker = process * WORKERS_OF_PROCESS + number;
         let handler = (node, worker, topic, offset);
         let outcome = match &entry.step {
             HandlerStep::Start { id, attempt, fence } => {
-                let Some(event) = number_of(id) else { return };
-                self.running.insert(handler);
-                self.n_handlers += 1;
+                let (origin, event, key) =
+                    match (self.workload.number_of(id), &mut self.program_events) {
+                        (Some(event), _) => (Origin::Run, event, self.workload.key(event)),
+                        // Only the log has its key.
+                        (None, Some(events)) => {
+                            (Origin::Program, events.number(topic, offset, id), 0)
+                        }
+                        (None, None) => return,
+                    };
+                self.running.insert(handler, origin);
+                self.n_handlers += u64::from(origin == Origin::Run);
                 self.node(node).n_started += 1;
                 self.in_flight.start(node, (group, topic), offset);
-                let key = self.workload.key(event);
                 let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
-                return self.recorder.record_at(
-                    at_us,
-                    HistoryEvent::Started {
-                        group,
-                        node,
-                        worker,
-                        topic,
-                        offset,
-                        event,
-                        key,
-                        is_whole,
-                        attempt,
-                        epoch,
-                    },
-                );
+                let seen = HistoryEvent::Started {
+                    group,
+                    node,
+                    worker,
+                    topic,
+                    offset,
+                    event,
+                    key,
+                    is_whole,
+                    attempt,
+                    epoch,
+                };
+                return self.add_line(origin, at_us, seen);
             }
             HandlerStep::Ignored { id } => {
-                if number_of(id).is_some() {
-                    self.n_finished += 1;
-                    self.recorder.record_at(at_us, HistoryEvent::Ignored { group, topic, offset });
-                }
-                return;
+                let origin = if self.workload.number_of(id).is_some() {
+                    Origin::Run
+                } else {
+                    Origin::Program
+                };
+                self.n_finished += u64::from(origin == Origin::Run);
+                return self.add_line(
+                    origin,
+                    at_us,
+                    HistoryEvent::Ignored { group, topic, offset },
+                );
             }
             HandlerStep::Done => HandlerOutcome::Done,
             HandlerStep::Again => HandlerOutcome::Again,
             HandlerStep::Dead => HandlerOutcome::Dead,
             HandlerStep::Void => HandlerOutcome::Lost,
         };
-        if self.running.remove(&handler) {
-            self.n_finished +=
-                u64::from(matches!(outcome, HandlerOutcome::Done | HandlerOutcome::Dead));
-            let seen = HistoryEvent::Ended { group, node, worker, topic, offset, outcome };
-            self.recorder.record_at(at_us, seen);
+        if let Some(origin) = self.running.remove(&handler) {
+            let is_finished = matches!(outcome, HandlerOutcome::Done | HandlerOutcome::Dead);
+            self.n_finished += u64::from(is_finished && origin == Origin::Run);
+            self.add_line(
+                origin,
+                at_us,
+                HistoryEvent::Ended { group, node, worker, topic, offset, outcome },
+            );
+        }
+    }
+
+    fn add_line(&mut self, origin: Origin, at_us: u64, seen: HistoryEvent) {
+        match (origin, &mut self.program_events) {
+            (Origin::Run, _) => self.recorder.record_at(at_us, seen),
+            (Origin::Program, Some(events)) => events.hold(at_us, seen),
+            (Origin::Program, None) => {}
         }
     }
 }
@@ -488,7 +642,8 @@ mod tests {
         let streams = vec![Stream::of_own(100, 10, 200)];
         let workload = Workload { seed: 1, wall: Duration::from_secs(1), streams };
         let journal = Journal::new(2, 2, Arc::new(workload), recorder);
-        journal.set_groups(vec!["mail".to_owned()]);
+        let (group, topic) = ("mail".to_owned(), "verify".to_owned());
+        journal.set_subscriptions(vec![FirstSubscription { group, topic, floor: 0 }]);
         journal.listen(2, &socket).unwrap();
         journal.started(2);
         journal.ready(2, 4_711);

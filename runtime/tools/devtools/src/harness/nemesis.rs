@@ -18,6 +18,7 @@ use thiserror::Error;
 use tidings::api::routes::ShowStatus;
 use tidings_admin::handler_journal::now_us;
 use tidings_checker::history::{HistoryEvent, Installed};
+use tidings_checker::program::ProgramFailure;
 use tidings_client::{Connection, NodeClient};
 use tidings_config::config::Config;
 use tidings_launcher::hook::Hook;
@@ -28,11 +29,13 @@ use tidings_launcher::ready_check::{
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::harness::NoAnswer;
 use crate::harness::journal::Journal;
 use crate::harness::network::{Network, Proxies};
 use crate::harness::publish::Acks;
 use crate::harness::recorder::Recorder;
 use crate::harness::schedule::{Fault, ScheduledFault, Victim};
+use crate::harness::user_command::quote_log;
 
 pub use cells::Flood;
 pub use changes::Releases;
@@ -239,6 +242,35 @@ impl Nemesis {
         Ok(())
     }
 
+    /// The failure of a program, if that is why the first start has ended with this error. Nodes count as programs
+    /// only if they run a user's services; other nodes fail for reasons such as a full disk.
+    pub(super) fn failure_at_start(
+        &mut self,
+        error: &NoAnswer,
+        has_user_nodes: bool,
+    ) -> Option<ProgramFailure> {
+        // A program can exit after it was ready, and so cause another error.
+        let exit = self.check_running().err();
+        let (name, how) = match error.downcast_ref().or(exit.as_ref())? {
+            NodeFailure::Ended { name, status } => (name, format!("exited at its start: {status}")),
+            NodeFailure::Refused { name, reason } => {
+                (name, format!("is refused at its start: {reason}"))
+            }
+            _ => return None,
+        };
+        // A dependency is none of these processes, and its name says where its log is.
+        let output = match (1..).zip(&self.nodes).find(|(_, node)| node.setup.name == *name) {
+            Some((number, _)) if number <= self.n_nodes && !has_user_nodes => return None,
+            Some((_, node)) => quote_log(&node.setup.command.log),
+            None => String::new(),
+        };
+        Some(ProgramFailure {
+            what: format!("{name} {how}{output}"),
+            help: "correct the program or its command; its whole log is beside the history"
+                .to_owned(),
+        })
+    }
+
     /// A client of the cluster, which passes through no proxy.
     fn client(&self) -> NodeClient {
         let mut config = Config::default();
@@ -329,10 +361,10 @@ impl Nemesis {
             }
             Fault::KillAfterAck { down } => {
                 acks.mark_unchanged();
-                let was_acked = timeout(ACK_TIMEOUT, acks.changed()).await.is_ok();
+                let was_acked = matches!(timeout(ACK_TIMEOUT, acks.changed()).await, Ok(Ok(())));
                 let what = if was_acked { "kill right after an acknowledgement" } else { "kill" };
                 let returned = self.kill_and_restart(&[node], down, what, acks).await?;
-                ("SIGKILL right after an ack", returned)
+                (if was_acked { "SIGKILL right after an ack" } else { "SIGKILL" }, returned)
             }
             Fault::KillInStart { after } => {
                 self.kill(node, "kill")?;

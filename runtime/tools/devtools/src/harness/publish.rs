@@ -57,6 +57,8 @@ pub(super) fn start(
     } else {
         (PUBLISHERS_WITHOUT_BATCHES, u64::MAX)
     };
+    // If a user's load is the only load, `acks` is dropped, and no fault waits for an acknowledgement.
+    let n_publishers = if workload.rate() == 0 { 0 } else { n_publishers };
     let run = |number, client| {
         let (workload, names) = (Arc::clone(workload), names.clone());
         publish(number, client, (workload, names, batch_every), recorder.clone(), acks.clone())

@@ -22,7 +22,7 @@ use crate::harness::NoAnswer;
 use crate::harness::breaker::close_when_stalled;
 use crate::harness::broker;
 use crate::harness::inspect::Inspector;
-use crate::harness::journal::Journal;
+use crate::harness::journal::{FirstSubscription, Journal};
 use crate::harness::load::Load;
 use crate::harness::nemesis::{Nemesis, NodeFailure, NodeSetup, ServiceSetup, System};
 use crate::harness::outboxes::{self, Outboxes};
@@ -155,6 +155,11 @@ async fn all(
     let journal =
         Journal::new(system.n_nodes.into(), logs.len(), Arc::clone(&workload), recorder.clone());
     node_settings.webhooks.keys().for_each(|name| journal.add_webhook(name));
+    // The final read, which finds these events, does not reach a broker.
+    if allowed.is_some() && dead_letters.is_none() {
+        journal.follow_program_events();
+    }
+    let has_user_nodes = allowed.is_some() && system.services.is_empty();
     let inspectors = || {
         let new =
             |node| Inspector::new(node, Arc::clone(&workload), journal.clone(), recorder.clone());
@@ -167,15 +172,26 @@ async fn all(
         };
     let summary = || Some(ProgramSummary { allowed: allowed.clone()?, ..journal.summary() });
     let mut first = inspectors().next().expect("there is a node");
+    let fail_before_load = |summary| {
+        let info = RunInfo { acknowledged_min: 0, faults_min: 0, ..info.clone() };
+        recorder.record_first(HistoryEvent::Run(info));
+        recorder.record(HistoryEvent::Program(summary));
+    };
     let groups = match begin(&mut nemesis, &mut first).await {
         Ok(groups) => groups,
-        // The first start fails for reasons such as a full disk or a bad directory.
-        Err(error) => return doubts.push(format!("{error}; {}", last_line(&logs))),
+        Err(error) => {
+            let Some(failure) = nemesis.failure_at_start(&error, has_user_nodes) else {
+                return doubts.push(format!("{error}; {}", last_line(&logs)));
+            };
+            let source_failures = vec![failure];
+            return fail_before_load(ProgramSummary {
+                source_failures,
+                ..ProgramSummary::default()
+            });
+        }
     };
     if let Some(summary) = summary().filter(|summary| !summary.mistakes_in_file().is_empty()) {
-        let info = RunInfo { acknowledged_min: 0, faults_min: 0, ..info };
-        recorder.record_first(HistoryEvent::Run(info));
-        return recorder.record(HistoryEvent::Program(summary));
+        return fail_before_load(summary);
     }
     let dependent_group = journal.names().group(DEPENDENT_GROUP);
     recorder.record_first(HistoryEvent::Run(RunInfo { groups, dependent_group, ..info }));
@@ -202,10 +218,18 @@ async fn all(
             None => read_everything(inspectors, &journal, timeout, screen, doubts).await,
         }
         let check = final_check(check, &nemesis, screen).await;
-        let summary = summary().map(|it| ProgramSummary { check, source_failures, ..it });
-        summary.into_iter().for_each(|summary| recorder.record(HistoryEvent::Program(summary)));
         if let Err(error) = nemesis.terminate().await {
             recorder.record(HistoryEvent::Panicked { node: 0, message: error.to_string() });
+        }
+        // The journals are complete only now.
+        journal.record_program_events();
+        if let Some(summary) = summary() {
+            (screen.say)(&journal.names().legend());
+            recorder.record(HistoryEvent::Program(ProgramSummary {
+                check,
+                source_failures,
+                ..summary
+            }));
         }
     } else {
         doubts.push("a process did not come back, so its events could not be read".to_owned());
@@ -238,8 +262,8 @@ async fn drain_outboxes(
     })
 }
 
-/// Starts the dependencies and the nodes, creates the topics, starts the instances, and returns the groups that read the
-/// topics, each with its topics. Only then is the first line of the history known.
+/// Starts the dependencies and the nodes, creates the topics, starts the instances, and returns the groups of the
+/// history, each with its topics. Only then is the first line of the history known.
 pub(super) async fn begin(
     nemesis: &mut Nemesis,
     inspector: &mut Inspector,
@@ -252,10 +276,6 @@ pub(super) async fn begin(
         client.call(CreateTopic::request(&NewTopic { name: topic.clone() })).await?;
     }
     nemesis.start_services().await?;
-    let topics = |group: &GroupInfo| -> Vec<u32> {
-        let topics = group.subscriptions.iter();
-        topics.filter_map(|subscription| names.topic(&subscription.topic)).collect()
-    };
     let mut groups = inspector.groups().await?;
     groups.retain(|group| !group.subscriptions.is_empty());
     wait_for_handlers(&nemesis.journal, &groups).await?;
@@ -263,9 +283,15 @@ pub(super) async fn begin(
     let is_recorded = |group: &GroupInfo| {
         services.get(&group.service).is_some_and(|it| !it.replays && !it.is_unobserved)
     };
-    groups.retain(|group| !topics(group).is_empty() && is_recorded(group));
-    nemesis.journal.set_groups(groups.iter().map(|group| group.name.clone()).collect());
-    Ok((1..).zip(groups.iter().map(topics)).collect())
+    groups.retain(is_recorded);
+    let subscriptions = groups.iter().flat_map(|group| {
+        group.subscriptions.iter().map(|subscription| FirstSubscription {
+            group: group.name.clone(),
+            topic: subscription.topic.clone(),
+            floor: subscription.ack_floor.unwrap_or_default(),
+        })
+    });
+    Ok(nemesis.journal.set_subscriptions(subscriptions.collect()))
 }
 
 /// A program names its handlers before it starts, but another thread reads its journal. Only a client of the HTTP

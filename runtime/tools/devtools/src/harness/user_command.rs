@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use std::{env, io};
@@ -36,7 +36,7 @@ impl UserCommand {
     /// Runs it as the final check. `addresses` are the variables that say where the processes of the run listen.
     pub(super) async fn check(&self, addresses: Vec<(String, String)>) -> FinalCheck {
         let failure = NodeProcess::succeeds(self.start(addresses), CHECK_TIMEOUT).await.err();
-        FinalCheck { command: self.line.clone(), failure, output: self.quoted_output() }
+        FinalCheck { command: self.line.clone(), failure, output: quote_log(&self.log) }
     }
 
     /// Starts it as a load, with the same variables as a check.
@@ -55,14 +55,15 @@ impl UserCommand {
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         NodeProcess::start_group(command)
     }
+}
 
-    fn quoted_output(&self) -> String {
-        let output = fs::read(&self.log).unwrap_or_default();
-        let output = String::from_utf8_lossy(&output);
-        let output = output.trim_end();
-        let n_skipped = output.lines().count().saturating_sub(QUOTED_LINES);
-        output.lines().skip(n_skipped).map(|line| format!("\n          | {line}")).collect()
-    }
+/// The last lines of a log, each quoted after a line break.
+pub(super) fn quote_log(log: &Path) -> String {
+    let output = fs::read(log).unwrap_or_default();
+    let output = String::from_utf8_lossy(&output);
+    let output = output.trim_end();
+    let n_skipped = output.lines().count().saturating_sub(QUOTED_LINES);
+    output.lines().skip(n_skipped).map(|line| format!("\n          | {line}")).collect()
 }
 
 impl UserLoad {
@@ -77,7 +78,7 @@ impl UserLoad {
         }
         let why = NodeProcess::succeeds(process, Duration::ZERO).await.err()?;
         Some(ProgramFailure {
-            what: format!("the load `{}` {why}{}", command.line, command.quoted_output()),
+            what: format!("the load `{}` {why}{}", command.line, quote_log(&command.log)),
             help: "it must go on while a service is down; its whole output is beside the history"
                 .to_owned(),
         })

@@ -117,6 +117,11 @@ impl Workload {
             .collect()
     }
 
+    /// The number of the event with this id. `None` for events that other publishers have published.
+    pub(super) fn number_of(&self, id: &str) -> Option<u64> {
+        number_of(id).filter(|_| self.rate() > 0)
+    }
+
     /// The key of an event in the history.
     pub(super) fn key(&self, event: u64) -> Key {
         key_of(&self.key_text(event))
@@ -162,7 +167,7 @@ impl Workload {
     /// The number of a stored event, and whether it is as it was published. `None` for events that
     /// other publishers have published.
     pub(super) fn recognise(&self, info: &EventInfo) -> Option<(u64, bool)> {
-        let number = number_of(&info.id)?;
+        let number = self.number_of(&info.id)?;
         let PlannedEvent { stream, key_text, data, .. } = self.event(number);
         let stream = self.streams.get(stream)?;
         let is_whole = info.kind == stream.kind
@@ -180,7 +185,7 @@ fn fill(template: &str, event: u64, key: u64) -> String {
 }
 
 /// Order is promised for equal texts, whichever templates made them. A plain number stands for itself.
-fn key_of(text: &str) -> Key {
+pub(super) fn key_of(text: &str) -> Key {
     let number = text.parse().ok().filter(|number: &Key| number.to_string() == text);
     number.unwrap_or_else(|| {
         let mut hasher = DefaultHasher::new();

@@ -1,7 +1,7 @@
 //! The file that describes the events that are published to the user's services.
 //!
 //! ```toml
-//! load = "python3 load.py"   # optional
+//! load = "python3 load.py"   # this, or a [[publish]], or both
 //! check = "python3 check.py" # optional
 //!
 //! [[publish]]
@@ -38,6 +38,7 @@ pub(super) struct PublishFile {
     pub(super) check: Option<String>,
     /// A command line that runs there during the faults.
     pub(super) load: Option<String>,
+    #[serde(default)]
     pub(super) publish: Vec<Stream>,
     #[serde(default)]
     pub(super) group: BTreeMap<String, Allowance>,
@@ -47,8 +48,8 @@ pub(super) fn read(path: &Path) -> Result<PublishFile, CliError> {
     let failed = |reason: String| CliError::File { path: path.to_owned(), reason };
     let text = fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
     let mut file: PublishFile = toml::from_str(&text).map_err(|error| failed(error.to_string()))?;
-    if file.publish.iter().all(|stream| stream.rate == 0) {
-        return Err(failed("it needs a [[publish]] with a rate".to_owned()));
+    if file.load.is_none() && file.publish.iter().all(|stream| stream.rate == 0) {
+        return Err(failed("it needs a `load`, or a [[publish]] with a rate".to_owned()));
     }
     for stream in &mut file.publish {
         serde_json::from_str::<IgnoredAny>(&stream.sample_data())
@@ -70,6 +71,8 @@ mod tests {
         fs::write(file.path(), text).unwrap();
         let streams = read(file.path()).unwrap().publish;
         assert_eq!((streams.len(), streams[0].rate, streams[0].key.as_str()), (1, 100, "{key}"));
+        fs::write(file.path(), "load = './checkouts'").unwrap();
+        assert!(read(file.path()).unwrap().publish.is_empty());
         let (not_json, misspelled) =
             (text.replace("{}", "{"), format!("{text}\n[group.a]\nidel = true"));
         for bad in ["publish = []", &not_json, &misspelled] {

@@ -164,6 +164,13 @@ impl VerifyReport {
         );
         row("unknown", stats.unknown, &unknown);
         row("refused", stats.refused, "certainly not stored");
+        if self.has_program {
+            row(
+                "from programs",
+                stats.from_programs,
+                "stored by the load, by handlers and by timers",
+            );
+        }
         let delivered = format!(
             "to {}, of which redelivered {} (at least once)",
             count_noun(self.groups, "group"),
@@ -204,7 +211,8 @@ impl VerifyReport {
         let overlapped = self.tally.faults_overlapped;
         let outages = self.outages.map(|outages| format!("\n{:30}{}", "", outages.text()));
         let outages = outages.unwrap_or_default();
-        format!("{overlapped} overlapped an acknowledged publish\n{:30}{kinds}{outages}", "")
+        let activity = self.tally.activity();
+        format!("{overlapped} overlapped {activity}\n{:30}{kinds}{outages}", "")
     }
 
     fn put_verdict(&self, text: &mut String) {

@@ -79,7 +79,12 @@ async fn all(
     let journal = Journal::new(n_nodes, n_processes, Arc::clone(&workload), recorder.clone());
     let mut nemesis = Nemesis::new(system, journal.clone(), recorder.clone(), false)?;
     let mut first = Inspector::new(1, Arc::clone(&workload), journal.clone(), recorder.clone());
-    begin(&mut nemesis, &mut first).await?;
+    if let Err(error) = begin(&mut nemesis, &mut first).await {
+        if let Some(failure) = nemesis.failure_at_start(&error, false) {
+            recorder.record(HistoryEvent::Panicked { node: 0, message: failure.what });
+        }
+        return Err(error);
+    }
     if let Some(age) = bank.retention {
         let words = ["topic", "set", TOPIC, "--age", &show_duration(age)].map(Into::into);
         tidings([servers(&journal)].into_iter().chain(words)).await?;
