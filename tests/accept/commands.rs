@@ -24,6 +24,7 @@ fn help_names_every_command() {
     for command in [
         "serve",
         "publish",
+        "reply",
         "tail",
         "event",
         "topic",

@@ -10,12 +10,14 @@
 //! | `canary` | it handles a further type, and has version 2 of the state |
 //! | `caller` | it sends requests, and writes their results |
 //! | `canceller` | it schedules events and cancels some, and writes the results |
+//! | `waiter` | it sends one request, waits for minutes, and writes the result |
 //! | any other | nothing special |
 
 mod deployment;
 mod handlers;
 mod hosts;
 mod operations;
+mod requests;
 mod scheduled;
 mod shared;
 mod state;
@@ -65,6 +67,10 @@ in_each_language!("acceptance", operations:
 mod slow {
     in_each_language!("slow", hosts:
         an_exit_in_a_handler_is_charged_to_its_event,
+    );
+
+    in_each_language!("slow", requests:
+        a_caller_waits_across_restarts_without_publishing_again,
     );
 
     in_each_language!("slow", operations:

@@ -1,6 +1,29 @@
 //! Requests to the example service `orders`: from the command, and as double clicks while leaders are killed.
 
+use tidings_client::Connection;
+
 use crate::harness::*;
+
+/// Kills and revives one node after the other, once a request is stored. A caller over HTTP must then wait by the
+/// position of its request, and the restarted nodes must have got no publish.
+pub(crate) fn restart_nodes_under_a_waiting_caller(cluster: &Cluster, is_over_http: bool) {
+    let has_served = |route: &str| {
+        NODES.iter().any(|node| {
+            let metrics = RUNTIME.block_on(Connection::local(cluster.port(node)).get("/metrics"));
+            let line =
+                format!("tidings_http_requests_total{{route=\"/v1/topics/{{topic}}/{route}\"");
+            metrics.is_ok_and(|it| String::from_utf8_lossy(&it.body).contains(&line))
+        })
+    };
+    let is_waiting = || !is_over_http || has_served("events/{offset}/reply");
+    wait_until(secs(60), is_waiting);
+    for node in NODES {
+        cluster.run(&format!("kill {node}"));
+        cluster.run(&format!("revive {node}"));
+    }
+    wait_until(secs(60), is_waiting);
+    assert!(!has_served("events"), "the caller has published its request again");
+}
 
 #[test]
 #[ignore = "acceptance"]
@@ -14,14 +37,15 @@ fn the_command_prints_the_reply_or_says_that_the_event_is_stored() {
 
     node.run("group pause orders");
     let cancel = format!("{order} --type order.cancel_requested.v1 --id c-1");
-    eventually(secs(60), || {
+    let advice = eventually(secs(60), || {
         let error = node.command(&format!("{cancel} --timeout 1s")).exits_with(4).stderr;
-        error
-            .contains("the event is stored, but orders has not answered")
-            .then_some(())
-            .ok_or(error)
+        let is_stored = error.contains("the event is stored, but");
+        if is_stored { Ok(error) } else { Err(error) }
     });
+    let wait = "reply orders@1 --id c-1 --from orders";
+    assert_contains(&advice, &format!("`tidings {wait}`"));
     node.run("group resume orders");
+    assert_eq!(node.run(wait)["reply"]["result"], "accepted");
     assert_eq!(node.run(&cancel)["reply"]["result"], "accepted");
     assert_contains(&node.printed(&cancel), r#"{"result":"accepted"}"#);
 }
@@ -34,7 +58,6 @@ mod slow {
     use rustix::process::Signal;
     use serde_json::{Value, json};
     use tidings::api::JSON;
-    use tidings_client::Connection;
 
     use super::*;
 
@@ -84,6 +107,22 @@ mod slow {
             };
             meanwhile([(); 8], customer, || {}).concat()
         }
+    }
+
+    /// The group is paused while the node of the command is killed and revived, and so is every other node.
+    #[test]
+    #[ignore = "slow"]
+    fn the_command_waits_across_restarts_without_publishing_again() {
+        let cluster = Cluster::of_test_nodes("orders", &[RELAXED]);
+        cluster.wait_for_text("group show orders", "order.placed.v1");
+        cluster.run("group pause orders");
+        let cancel = r#"publish orders {"order_id":"7"} --key 7 --type order.cancel_requested.v1"#;
+        let command = cluster.command(&format!("{cancel} --reply-from orders --timeout 5m"));
+        let mut caller = Process::start(command, cluster.folder.join("caller.log"));
+        restart_nodes_under_a_waiting_caller(&cluster, true);
+        cluster.run("group resume orders");
+        assert!(caller.wait(secs(60)).success(), "{}", text_of(cluster.folder.join("caller.log")));
+        assert_eq!(cluster.events("orders").len(), 1);
     }
 
     /// For each order, the id of the request whose handler has emitted its cancellation.

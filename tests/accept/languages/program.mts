@@ -4,6 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import {
+  AskedByHandler,
   AskError,
   Client,
   type Cx,
@@ -57,6 +58,15 @@ async function work(_: unknown, cx: Cx): Promise<void> {
   note(cx.eventId, "end");
 }
 
+async function askInHandler(cx: Cx): Promise<void> {
+  const asks = [cx.client, new Client()].map((client) =>
+    client.ask("accounts", Deposit, { key: cx.key, amount: 1 }).catch((error: unknown) => error),
+  );
+  const results = await Promise.all(asks);
+  if (results.every((result) => result instanceof AskedByHandler)) note(cx.eventId, "refused");
+  throw results[0];
+}
+
 async function doJob(job: DataOf<typeof Job>, cx: Cx): Promise<void> {
   await work(job, cx);
   const { key, action } = job;
@@ -67,6 +77,7 @@ async function doJob(job: DataOf<typeof Job>, cx: Cx): Promise<void> {
   if (action === "wait" && cx.attempt <= 3) throw new RetryIn("150ms", "not yet");
   if (action === "emit" && cx.attempt === 1) throw new Error("once more");
   if (action === "leak") cx.emit(Leaked, { key });
+  if (action === "ask") await askInHandler(cx);
   if (action === "crash") process.kill(process.pid, "SIGKILL");
 }
 
@@ -210,7 +221,6 @@ async function call(client: Client): Promise<void> {
     ["ask-twice", 5, "30s"],
     ["ask-too-much", -100, "30s"],
     ["ask-late", 2, "500ms"],
-    ["ask-late", 2, "30s"],
   ] as const) {
     try {
       const account = await client.ask(
@@ -221,14 +231,23 @@ async function call(client: Client): Promise<void> {
       );
       note("caller", `balance ${account.balance}`);
     } catch (error) {
-      const outcome = error instanceof AskError && error.outcome;
-      if (outcome === "pending") note("caller", "timeout");
-      else if (outcome === "dead_letter") note("caller", "dead letter");
-      else throw error;
+      if (!(error instanceof AskError)) throw error;
+      if (error.outcome === "dead_letter") note("caller", "dead letter");
+      if (error.outcome !== "pending") continue;
+      note("caller", "timeout");
+      const account = await client.waitForReply("accounts", Deposit, error, { timeout: "30s" });
+      note("caller", `balance ${account.balance}`);
     }
   }
 }
 
+async function wait(client: Client): Promise<void> {
+  const request = { key: "waiter", amount: 100 };
+  const account = await client.ask("accounts", Deposit, request, { timeout: "5m" });
+  note("waiter", `balance ${account.balance}`);
+}
+
 if (NAME === "caller") await call(new Client());
+else if (NAME === "waiter") await wait(new Client());
 else if (NAME === "canceller") await cancel(new Client());
 else await run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited);

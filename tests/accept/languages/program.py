@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import sys
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
 
@@ -68,6 +69,18 @@ async def work(cx: Cx) -> None:
     note(cx.event_id, "end")
 
 
+async def ask_in_handler(cx: Cx) -> None:
+    request = Deposit(key=cx.key, amount=1)
+    with suppress(tidings.AskedByHandler):
+        await cx.client.ask("accounts", request)
+    try:
+        with tidings.Client() as own:
+            await asyncio.to_thread(own.ask, "accounts", request)
+    except tidings.AskedByHandler:
+        note(cx.event_id, "refused")
+        raise
+
+
 jobs = Service("jobs", propagate=["tenant"])
 
 
@@ -89,6 +102,8 @@ async def do_job(job: Job, cx: Cx) -> None:
             raise ConnectionError("once more")
         case "leak":
             cx.emit(Leaked(key=job.key))
+        case "ask":
+            await ask_in_handler(cx)
         case "crash":
             signal.raise_signal(signal.SIGKILL)
 
@@ -280,14 +295,17 @@ def call(client: tidings.Client) -> None:
         ("ask-twice", 5, 30),
         ("ask-too-much", -100, 30),
         ("ask-late", 2, 0.5),
-        ("ask-late", 2, 30),
     ]:
         try:
             request = Deposit(key="caller", amount=amount)
             account = client.ask("accounts", request, id=id, timeout=timeout)
             note("caller", f"balance {account.balance}")
-        except tidings.AskTimeout:
+        except tidings.AskTimeout as error:
             note("caller", "timeout")
+            account = client.wait_for_reply(
+                "accounts", Deposit, id=error.event_id, offset=error.offset, timeout=30
+            )
+            note("caller", f"balance {account.balance}")
         except tidings.DeadLettered:
             note("caller", "dead letter")
 
@@ -298,5 +316,9 @@ if NAME == "caller":
 elif NAME == "canceller":
     with tidings.Client() as client:
         cancel(client)
+elif NAME == "waiter":
+    with tidings.Client() as client:
+        account = client.ask("accounts", Deposit(key="waiter", amount=100), timeout=300)
+        note("waiter", f"balance {account.balance}")
 else:
     tidings.run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited)

@@ -19,6 +19,7 @@ pub(crate) fn add_to(node: Node) -> Node {
     let node = match NAME.as_str() {
         "caller" => return node.task("caller", Restart::Temporary, call),
         "canceller" => return node.task("canceller", Restart::Temporary, cancel),
+        "waiter" => return node.task("waiter", Restart::Temporary, wait),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -117,6 +118,15 @@ async fn record<S>(_: &mut S, _: AnyEvent, cx: &mut Cx) -> Handled {
     work(cx).await
 }
 
+async fn ask_in_handler(cx: &mut Cx) -> Handled {
+    let request = Deposit { key: cx.event_id().to_owned(), amount: 1 };
+    let asked = cx.publisher().ask("accounts", &request, 30.secs()).await;
+    if matches!(asked, Err(AskError::AskedByHandler { .. })) {
+        note(cx.event_id(), "refused");
+    }
+    asked.map(drop).map_err(Failure::retryable)
+}
+
 struct Jobs;
 
 impl Service for Jobs {
@@ -146,6 +156,7 @@ impl Jobs {
             }
             "emit" if cx.attempt() == 1 => return Err(Failure::retryable("once more")),
             "leak" => cx.emit(Leaked { key }),
+            "ask" => ask_in_handler(cx).await?,
             "crash" => kill_process(getpid(), Signal::KILL)?,
             _ => {}
         }
@@ -452,15 +463,30 @@ async fn call(context: ServiceContext) -> Handled {
         ("ask-twice", 5, 30.secs()),
         ("ask-too-much", -100, 30.secs()),
         ("ask-late", 2, 500.millis()),
-        ("ask-late", 2, 30.secs()),
     ] {
         let request = Deposit { key: "caller".to_owned(), amount }.with_id(id);
         match context.publisher().ask("accounts", &request, timeout).await {
             Ok(account) => note("caller", &format!("balance {}", account.balance)),
-            Err(AskError::Timeout { .. }) => note("caller", "timeout"),
+            Err(AskError::Timeout { offset, .. }) => {
+                note("caller", "timeout");
+                let reply = context.publisher().wait_for_reply::<Deposit>(
+                    "accounts",
+                    id,
+                    offset,
+                    30.secs(),
+                );
+                note("caller", &format!("balance {}", reply.await?.balance));
+            }
             Err(AskError::DeadLetter { .. }) => note("caller", "dead letter"),
             Err(error) => return Err(error.into()),
         }
     }
+    Ok(())
+}
+
+async fn wait(context: ServiceContext) -> Handled {
+    let request = Deposit { key: "waiter".to_owned(), amount: 100 };
+    let account = context.publisher().ask("accounts", &request, 5.mins()).await?;
+    note("waiter", &format!("balance {}", account.balance));
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
-use super::{handlers, hosts, operations, scheduled, state, values};
+use super::{handlers, hosts, operations, requests, scheduled, state, values};
 
 type Case = (&'static str, fn(&Deployment));
 
@@ -35,6 +35,7 @@ const ONE_PROCESS: &[Case] = cases![
     values::a_fan_out_above_the_limit_is_a_dead_letter_at_once,
     values::only_handlers_that_ask_for_tombstones_get_them,
     values::a_copy_keeps_the_bytes_of_its_payload_and_of_its_key,
+    requests::a_handler_cannot_ask,
     state::only_successes_change_the_state,
     state::timers_fire_unless_they_are_cancelled,
     state::state_can_be_deleted_or_expire,

@@ -81,7 +81,7 @@ pub(super) fn a_request_that_times_out_is_still_handled(it: &Deployment) {
     assert_eq!(it.steps("eve"), ["start 1", "end"]);
 }
 
-/// The caller repeats its first request, overdraws its account, and asks again after a timeout.
+/// The caller repeats its first request, overdraws its account, and waits by position after a timeout.
 pub(super) fn a_caller_tells_replies_timeouts_and_dead_letters_apart(it: &Deployment) {
     let hold = it.hold("ask-late");
     let mut caller = it.spawn("caller");

@@ -69,6 +69,19 @@ pub struct PublishQuery {
     pub wait_ms: Option<u64>,
 }
 
+/// Identifies a stored request, together with its topic and its offset.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReplyQuery {
+    /// The group that was asked.
+    pub reply_from: String,
+    /// The id of the event. After a restore, another request can have its offset.
+    pub id: String,
+    /// How long to wait: at most 30,000 ms, and 5,000 ms by default.
+    pub wait_ms: Option<u64>,
+}
+
 /// How the wait for a reply has ended. The event is stored in every case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -80,7 +93,7 @@ pub enum RequestOutcome {
     NoReply,
     /// The group has given the event up, and `error` says why.
     DeadLetter,
-    /// The event is not settled yet. Repeat the request with the same id to wait again.
+    /// The event is not settled yet. Wait again by its offset and its id.
     Pending,
     /// The answer is no longer kept, or the first event with this id was no request of this caller to this group.
     #[serde(other)]

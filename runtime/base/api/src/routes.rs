@@ -21,9 +21,14 @@ routes! {
         /// Publish an event. The route also takes one event per line as `application/x-ndjson`, and CloudEvents 1.0 as
         /// `application/cloudevents+json` or `application/cloudevents-batch+json`. A request with the header
         /// `ce-specversion` is a CloudEvent in binary mode, with any content type. With `reply_from`, the status is 200
-        /// with the answer of that group, or 202 if the event is stored and has no answer yet.
+        /// with the answer of that group, or 202 if the event is stored and has no answer yet. The header `location`
+        /// then says where to wait for it. A retry after an unknown outcome should have the header `tidings-retry-age-ms`.
         Publish(topic) = POST "/v1/topics/{topic}/events" for Publisher,
             query PublishQuery, body EventBody<'_> => 200 | 201 | 202, json PublishedInfo;
+        /// Wait for the answer to a stored request of the same caller, without publishing it again. The status is 202 if
+        /// the request has no answer yet.
+        WaitForReply(topic, offset) = GET "/v1/topics/{topic}/events/{offset}/reply" for Publisher,
+            query ReplyQuery => 200 | 202, json PublishedInfo;
         /// Read a page of events, or search from the newest event back. The header `accept` can ask for
         /// `application/x-ndjson` or `application/cloudevents-batch+json` instead.
         ReadEvents(topic) = GET "/v1/topics/{topic}/events" for TopicReader, query PageQuery => 200, json EventPage;

@@ -70,6 +70,9 @@ codes! {
         "`tidings status` says how to free space; then send the same request again; nothing was stored";
     FOREIGN_KEY = "T0136" 421 Never "key belongs to another cell"
         "send the request to the cell that the error names; nothing was changed";
+    IDS_FORGOTTEN = "T0139" 504 Unknown "retry comes too late to be recognized"
+        "this retry has stored nothing, but an earlier attempt may have; look for the events with \
+         `tidings event ID` before you publish them again";
 
     // T014: ids and positions.
     AMBIGUOUS_ID = "T0145" 409 Never "id is ambiguous"

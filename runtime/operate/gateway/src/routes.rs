@@ -13,8 +13,8 @@ use tidings_api::{Endpoint, Permission};
 use crate::answered_by::AnsweredBy;
 use crate::api::{
     Api, Call, Reply, backup, bridges, chain, cluster, credentials, dead_letters, erasures, events,
-    files, groups, leases, probes, publish, reports, scheduled, schedules, schemas, services,
-    state, test_mode, topics,
+    files, groups, leases, probes, publish, replies, reports, scheduled, schedules, schemas,
+    services, state, test_mode, topics,
 };
 use crate::error_codes;
 use crate::params::PathParams;
@@ -47,6 +47,7 @@ macro_rules! handlers {
 
 handlers! {
     Publish: AnyNode, publish::publish;
+    WaitForReply: UpToDateNode, replies::wait;
     ReadEvents: UpToDateNode, events::read;
     ShowEventAt: Leader, events::history_at;
     ShowEvent: Leader, events::history;

@@ -125,3 +125,47 @@ async def test_a_blocked_loop_is_not_blamed_on_the_node() -> None:
         tidings.AsyncClient(server=str(server.make_url("")), timeout=0.4) as client,
     ):
         assert (await client.publish(tidings.RawEvent("jobs", "job.v1", {}))).offset == 7
+
+
+async def test_a_pending_request_is_not_published_again() -> None:
+    """The node fails between the parts of the wait."""
+    requests = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.method == "PUT":
+            return web.json_response({})
+        requests.append(f"{request.method} {request.path} {request.query.get('id')}")
+        if len(requests) == 3:
+            return web.Response(status=502)
+        outcome = "pending" if len(requests) < 4 else "replied"
+        return web.json_response({"offset": 7, "outcome": outcome, "reply": 1})
+
+    async with (
+        test_utils.RawTestServer(answer) as server,
+        tidings.AsyncClient(server=str(server.make_url(""))) as client,
+    ):
+        assert await client.ask("counter", Add(), id="a") == 1
+    waits = 3 * ["GET /v1/topics/jobs/events/7/reply a"]
+    assert requests == ["POST /v1/topics/jobs/events None", *waits]
+
+
+async def test_a_retry_ends_when_the_cluster_may_have_forgotten_its_id(
+    node: TestNode, bad_urls: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The answer to the first attempt is lost, and the outage after it lasts eleven minutes."""
+    await node.publish(Job())
+    outage = 0
+
+    async with tidings.AsyncClient(server=[bad_urls[2], node.url], timeout=3600) as client:
+        leave = client._transport.nodes.leave
+
+        def leave_much_later(url: str) -> None:
+            nonlocal outage
+            outage = 660
+            leave(url)
+
+        monkeypatch.setattr(client._transport.nodes, "leave", leave_much_later)
+        monkeypatch.setattr("tidings._transport.monotonic", lambda: time.monotonic() + outage)
+        with pytest.raises(tidings.Unavailable, match="remembers ids only for 600") as raised:
+            await client.publish(tidings.RawEvent("jobs", "other.v1", {}), id="a")
+    assert (raised.value.is_outcome_unknown, raised.value.event_ids) == (True, ["a"])

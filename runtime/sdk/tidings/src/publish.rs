@@ -126,8 +126,13 @@ pub struct Publisher {
     announced: Arc<Mutex<BTreeMap<TypeId, Arc<OnceCell<()>>>>>,
     /// The publisher's name, for operators: the name of a service, or `http`.
     source: Arc<str>,
-    /// Whether handlers use it, which must not wait for other handlers.
+    /// Whether it belongs to the context of a worker.
     pub(crate) is_in_worker: bool,
+}
+
+tokio::task_local! {
+    /// Set while a worker runs handlers, which can also have a publisher from outside their context.
+    pub(crate) static IN_WORKER: ();
 }
 
 impl Publisher {
@@ -140,6 +145,11 @@ impl Publisher {
             source: source.into(),
             is_in_worker: false,
         }
+    }
+
+    /// Whether a handler is the caller, which must not wait for other handlers.
+    pub(crate) fn is_used_by_handler(&self) -> bool {
+        self.is_in_worker || IN_WORKER.try_with(|()| ()).is_ok()
     }
 
     /// Publishes an event and waits until it is stored.

@@ -115,7 +115,7 @@ impl Publisher {
         event: &impl Event,
         timeout: Duration,
     ) -> Result<Option<S::State>, StateError> {
-        if self.is_in_worker {
+        if self.is_used_by_handler() {
             return Err(StateError::AskedByHandler { group: S::GROUP });
         }
         let key = event.key().to_string();

@@ -29,6 +29,7 @@ use crate::failure::{Failure, FinalError};
 use crate::mixed_batch::run_mixed_batch;
 use crate::plan::{BATCH_WAIT_MAX, HandlerMatch, Plan};
 use crate::planned_handler::{PlannedHandler, default_policy};
+use crate::publish::IN_WORKER;
 use crate::tick::Tick;
 use crate::worker_context::WorkerContext;
 use tidings_node::service::headers;
@@ -588,7 +589,7 @@ struct ServiceHandler<S> {
 
 impl<S: Service> Handler for ServiceHandler<S> {
     fn run<'a>(&'a mut self, events: &'a mut WorkerEvents) -> BoxFuture<'a, ()> {
-        Box::pin(self.run_all(events))
+        Box::pin(IN_WORKER.scope((), self.run_all(events)))
     }
 
     fn stop(&mut self) -> BoxFuture<'_, ()> {

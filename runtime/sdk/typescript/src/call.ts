@@ -1,6 +1,6 @@
 // One call of a handler, from decoding its events to their outcomes.
 
-import { inOwnContext } from "./context.js";
+import { asHandler, inOwnContext } from "./context.js";
 import { type CallView, Delivery, type Host, logOf } from "./delivery.js";
 import { Fatal, RetryIn, Skip, Unavailable, Unstorable, describe } from "./errors.js";
 import { dataOf, isTombstone } from "./payload.js";
@@ -80,7 +80,7 @@ export class Call implements CallView {
     if (!first) return this.#finish();
     let pending;
     try {
-      const invoke = () => this.#invoke(first, 0);
+      const invoke = () => asHandler(() => this.#invoke(first, 0));
       pending = inOwnContext(() =>
         isTracing() ? inSpan(this.host.group, first.event, invoke) : invoke(),
       );

@@ -1,6 +1,7 @@
 // Publishes events, asks for replies, and reads the state of keys.
 
-import { AskError, RequestError } from "./errors.js";
+import { isInHandler } from "./context.js";
+import { AskError, AskedByHandler, RequestError } from "./errors.js";
 import {
   type EventFields,
   type EventType,
@@ -68,6 +69,12 @@ export interface Scheduled {
   isDuplicate: boolean;
 }
 
+/** A request that is in the log. An {@link AskError} has these fields. */
+export interface StoredRequest {
+  readonly eventId: string;
+  readonly offset: number;
+}
+
 /** The part of a stateful service that is needed to read its state. */
 export interface HasState<State> {
   readonly group: string;
@@ -82,10 +89,19 @@ interface Publication {
   deadline: number;
 }
 
+/** The wait for the reply to a stored request. */
+interface ReplyWait extends StoredRequest {
+  group: string;
+  topic: string;
+  deadline: number;
+  signal: AbortSignal | undefined;
+}
+
 /**
  * A connection to the cluster. Create one for the whole program; while idle, it keeps no process alive.
  *
- * Each event gets an id, and a failed request is repeated at the next node, so that the event is stored once.
+ * Each event gets an id, and a failed request is repeated at the next node, so that the event is stored once. The
+ * repeats end if the cluster may have forgotten that id.
  * All methods reject with a `DataError` for a value that does not match its schema, and with a
  * `RequestError` if a node refuses or the timeout passes.
  */
@@ -196,10 +212,11 @@ export class Client {
   }
 
   /**
-   * Publishes an event, and returns the reply of one service once that is committed. A repeat with the same
-   * `id` gets the same reply.
+   * Publishes an event, and returns the reply of one service once that is committed. The event is published once,
+   * however long the wait takes. A repeat with the same `id` gets the same reply, until ten minutes after that reply.
    *
    * @throws {AskError} if the event is stored, but became a dead letter or has no reply within the timeout.
+   * @throws {AskedByHandler} in a handler, because waiting handlers could take all workers.
    */
   async ask<Data extends Schema, Reply extends Schema>(
     service: string | { readonly group: string },
@@ -207,19 +224,37 @@ export class Client {
     data: Input<Data>,
     options: PublishOptions = {},
   ): Promise<Output<Reply>> {
-    if (!type.reply) throw new TypeError(`${type.type} declares no reply`);
-    const group = typeof service === "string" ? service : service.group;
+    const { group, schema } = checkAsk(service, type);
     const publication = await this.#prepare(type, [encodeEvent(type, data, options)], options);
-    const { outcome, reply = null, error } = await this.#waitForReply(group, publication);
-    if (outcome === "replied") return decode(type.reply, reply, "reply");
-    const reasons: Record<string, string> = {
-      pending: "has not replied in time; ask again with this id to wait longer",
-      no_reply: "has settled it without a reply",
-      dead_letter: `has made it a dead letter: ${error}`,
-    };
-    const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;
-    const id = publication.ids[0]!;
-    throw new AskError(`event ${id} is stored, but ${group} ${reason}`, outcome, id);
+    const { topic, ids, request, deadline } = publication;
+    const waitMs = nextWaitMs(deadline);
+    const path = request.path + route`?reply_from=${group}&wait_ms=${waitMs}`;
+    let response = await this.#store({
+      ...publication,
+      request: { ...request, path, waitMs },
+      deadline: deadline + ASK_GRACE_MS,
+    });
+    const { offset } = response;
+    const wait = { group, topic, eventId: ids[0]!, offset, deadline, signal: options.signal };
+    if (response.outcome === "pending" && monotonicMs() < deadline)
+      response = await this.#wait(wait);
+    return replyOf(response, schema, wait);
+  }
+
+  /**
+   * Waits for the reply to a stored request, and publishes nothing. The request can come from another process with
+   * the same credential. The result and the errors are those of {@link ask}.
+   */
+  async waitForReply<Reply extends Schema>(
+    service: string | { readonly group: string },
+    type: EventType<Schema, Reply>,
+    { eventId, offset }: StoredRequest,
+    options: CallOptions = {},
+  ): Promise<Output<Reply>> {
+    const { group, schema } = checkAsk(service, type);
+    const deadline = this.#deadline(options);
+    const wait = { group, topic: type.topic, eventId, offset, deadline, signal: options.signal };
+    return replyOf(await this.#wait(wait), schema, wait);
   }
 
   /**
@@ -291,25 +326,23 @@ export class Client {
     return { id: publication.ids[0]!, topic: publication.topic, offset, isDuplicate: duplicate };
   }
 
-  async #waitForReply(group: string, publication: Publication): Promise<PublishResponse> {
-    const { request, deadline } = publication;
-    let response: PublishResponse | undefined;
-    do {
-      const waitMs = Math.ceil(Math.max(1, Math.min(deadline - monotonicMs(), ASK_WAIT_MS)));
-      const path = request.path + route`?reply_from=${group}&wait_ms=${waitMs}`;
+  /** Waits by the position of the request, until it has an answer or the deadline has passed. */
+  async #wait(wait: ReplyWait): Promise<PublishResponse> {
+    const { group, topic, eventId, offset, deadline, signal } = wait;
+    for (;;) {
+      const waitMs = nextWaitMs(deadline);
+      const query = route`?reply_from=${group}&id=${eventId}&wait_ms=${waitMs}`;
+      const path = route`/v1/topics/${topic}/events/${offset}/reply` + query;
+      const request: Request = { method: "GET", path, waitMs, signal };
       try {
-        response = await this.#store({
-          ...publication,
-          request: { ...request, path, waitMs },
-          deadline: deadline + ASK_GRACE_MS,
-        });
-      } catch (error) {
-        // An earlier answer has said that the event is stored, which the caller must learn.
-        if (response && error instanceof RequestError) return response;
-        throw error;
+        const response = await this.#send<PublishResponse>(request, deadline + ASK_GRACE_MS);
+        if (response.outcome !== "pending" || monotonicMs() >= deadline) return response;
+      } catch (cause) {
+        if (!(cause instanceof RequestError)) throw cause;
+        const message = `event ${eventId} is stored, but the wait for the reply of ${group} has failed`;
+        throw new AskError(`${message}: ${cause.message}`, "pending", eventId, offset, { cause });
       }
-    } while (response.outcome === "pending" && monotonicMs() < deadline);
-    return response;
+    }
   }
 
   async #store({ topic, ids, request, deadline }: Publication): Promise<PublishResponse> {
@@ -338,6 +371,47 @@ export class Client {
       throw new RequestError({ detail, retry: "same" });
     });
   }
+}
+
+/** Returns the group that is asked and the schema of its reply, unless the call is not allowed. */
+function checkAsk<Reply extends Schema>(
+  service: string | { readonly group: string },
+  type: Pick<EventType<Schema, Reply>, "type" | "reply">,
+): { group: string; schema: Reply } {
+  if (!type.reply) throw new TypeError(`${type.type} declares no reply`);
+  const group = typeof service === "string" ? service : service.group;
+  if (isInHandler()) {
+    throw new AskedByHandler(
+      `a handler cannot ask ${group}: two services that wait for each other would stop; emit an event instead`,
+    );
+  }
+  return { group, schema: type.reply };
+}
+
+/** The length of the next part of a wait. */
+function nextWaitMs(deadline: number): number {
+  return Math.ceil(Math.max(1, Math.min(deadline - monotonicMs(), ASK_WAIT_MS)));
+}
+
+/** Decodes the reply, or throws the error of the outcome. */
+function replyOf<Reply extends Schema>(
+  { outcome, reply = null, error }: PublishResponse,
+  schema: Reply,
+  { group, eventId, offset }: ReplyWait,
+): Output<Reply> {
+  if (outcome === "replied") return decode(schema, reply, "reply");
+  const reasons: Record<string, string> = {
+    pending: "has not replied in time; waitForReply waits longer",
+    no_reply: "has settled it without a reply",
+    dead_letter: `has made it a dead letter: ${error}`,
+  };
+  const reason = reasons[outcome] ?? `has no reply for it: ${error ?? outcome}`;
+  throw new AskError(
+    `event ${eventId} is stored, but ${group} ${reason}`,
+    outcome,
+    eventId,
+    offset,
+  );
 }
 
 function hasCode(error: unknown, code: string): boolean {

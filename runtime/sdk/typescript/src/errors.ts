@@ -61,6 +61,9 @@ export interface Problem {
   errors?: { pointer: string; detail: string }[];
 }
 
+/** The code of a retry whose first attempt the cluster may have forgotten. */
+const IDS_FORGOTTEN = "T0139";
+
 /** A node has refused a request, or no node has answered in time. */
 export class RequestError extends Error {
   override readonly name = "RequestError";
@@ -73,7 +76,10 @@ export class RequestError extends Error {
   readonly retryAfterMs: number;
   /** With `unknown`, the request may have taken effect. With `never`, it will always fail. */
   retry: "never" | "same" | "after_refresh" | "unknown";
-  /** The ids of the events of a failed publish. Published again with these ids, they are stored once. */
+  /**
+   * The ids of the events of a failed publish. Published again with these ids, they are stored once, for as long as
+   * the topic remembers ids: ten minutes, or less under heavy traffic.
+   */
   eventIds: readonly string[] = [];
 
   constructor(problem: Problem, options?: ErrorOptions) {
@@ -87,8 +93,14 @@ export class RequestError extends Error {
 
   /** Whether the same request may succeed later, or at another node. */
   get isTransient(): boolean {
+    if (this.code === IDS_FORGOTTEN) return false;
     return this.status === undefined || this.status >= 500 || [408, 429].includes(this.status);
   }
+}
+
+/** A handler, or work that it has started, wants to wait for a reply. Nothing was sent. */
+export class AskedByHandler extends Error {
+  override readonly name = "AskedByHandler";
 }
 
 /** The event of an `ask` is stored, but there is no reply. */
@@ -97,11 +109,14 @@ export class AskError extends Error {
 
   constructor(
     message: string,
-    /** With `pending`, the time ran out: ask again with `eventId` as the id to wait longer. */
+    /** With `pending`, the time ran out: pass this error to `waitForReply` to wait longer. */
     readonly outcome: "pending" | "no_reply" | "dead_letter" | "unavailable" | (string & {}),
     readonly eventId: string,
+    /** The offset of the stored event. */
+    readonly offset: number,
+    options?: ErrorOptions,
   ) {
-    super(message);
+    super(message, options);
   }
 }
 

@@ -3,7 +3,14 @@
 /// <reference types="node" preserve="true" />
 
 export { Client } from "./client.js";
-export type { CallOptions, Published, PublishOptions, Scheduled, WithinOptions } from "./client.js";
+export type {
+  CallOptions,
+  Published,
+  PublishOptions,
+  Scheduled,
+  StoredRequest,
+  WithinOptions,
+} from "./client.js";
 export type {
   Cx,
   DbCx,
@@ -18,6 +25,7 @@ export type {
   Timer,
 } from "./cx.js";
 export {
+  AskedByHandler,
   AskError,
   DataError,
   Fatal,

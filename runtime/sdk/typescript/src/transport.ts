@@ -28,6 +28,8 @@ export interface Request {
   contentType?: string;
   /** How long the node may wait on purpose. */
   waitMs?: number;
+  /** When the first attempt with an unknown outcome was sent. A node refuses a retry whose ids may be forgotten. */
+  unknownSince?: number;
   signal?: AbortSignal | undefined;
 }
 
@@ -61,17 +63,17 @@ export class Transport {
 
   /** Repeats an idempotent request until it succeeds, is refused, or reaches its deadline. */
   async send<T>(request: Request, deadline: number): Promise<T> {
-    let mayBeDone = false;
     let patienceMs = PATIENCE_MS;
     for (let nFailures = 1; ; nFailures++) {
-      const limit = Math.min(monotonicMs() + (request.waitMs ?? 0) + patienceMs, deadline);
+      const sentAt = monotonicMs();
+      const limit = Math.min(sentAt + (request.waitMs ?? 0) + patienceMs, deadline);
       try {
         return await this.sendOnce<T>(request, limit - monotonicMs());
       } catch (error) {
         request.signal?.throwIfAborted();
         if (!(error instanceof RequestError)) throw error;
-        mayBeDone ||= error.retry === "unknown";
-        if (mayBeDone) error.retry = "unknown";
+        if (request.unknownSince !== undefined) error.retry = "unknown";
+        else if (error.retry === "unknown") request = { ...request, unknownSince: sentAt };
         // The cluster may be merely slow, and then needs more time instead of more requests.
         if (limit - 1 <= monotonicMs()) patienceMs *= 2;
         const pauseMs = this.pauseMs(error, nFailures);
@@ -148,11 +150,13 @@ function exchange(
   timeoutMs: number,
 ): Promise<unknown> {
   return new Promise((resolve, reject) => {
-    const { method, signal, contentType } = request;
+    const { method, signal, contentType, unknownSince } = request;
     signal?.throwIfAborted();
     const path = server.pathPrefix + request.path;
     const outgoing = http.request({ ...server.options, ...access, method, path, signal });
     if (contentType) outgoing.setHeader("content-type", contentType);
+    if (unknownSince !== undefined)
+      outgoing.setHeader("tidings-retry-age-ms", Math.ceil(monotonicMs() - unknownSince));
 
     const deadline = monotonicMs() + timeoutMs;
     const giveUp = () =>

@@ -72,6 +72,33 @@ suite("faults", { concurrency: true }, () => {
     await assert.rejects(published, { status: 403, retry: "unknown", eventIds: ["a"] });
   });
 
+  test("a pending request is not published again, also after a failure of the node", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const paths: string[] = [];
+    node.intercept = ({ path }) => {
+      if (!path.includes("/events")) return false;
+      paths.push(path.replace(/&wait_ms.*/, ""));
+      if (paths.length === 3) return [502, ""];
+      return [200, { offset: 7, outcome: paths.length < 4 ? "pending" : "replied", reply: 1 }];
+    };
+    const client = new Client({ server: node.url });
+    assert.equal(await client.ask("counter", Add, { key: "a", by: 1 }, { id: "a" }), 1);
+    const wait = "/v1/topics/counts/events/7/reply?reply_from=counter&id=a";
+    assert.deepEqual(paths, ["/v1/topics/counts/events?reply_from=counter", wait, wait, wait]);
+  });
+
+  test("a retry tells its age, and ends when the cluster may have forgotten its id", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const forgotten = { code: "T0139", retry: "unknown", detail: "too late" };
+    const script = [problem(503, "no leader"), [504, ""], problem(503, "no leader")] as const;
+    node.intercept = () => [...(script[node.requests.length - 1] ?? [504, forgotten])];
+    const published = new Client({ server: node.url }).publishRaw("notes", { type: "a", data: 1 });
+    await assert.rejects(published, { code: "T0139", retry: "unknown" });
+    const ages = node.requests.map(({ headers }) => headers["tidings-retry-age-ms"]);
+    assert.deepEqual(ages.map(Boolean), [false, false, true, true]);
+    assert.ok(Number(ages[3]) > Number(ages[2]));
+  });
+
   test("an outage makes an instance unready, and a revoked credential stops it", async (t) => {
     const node = await ScriptedNode.listen(t);
     const instance = node.start(idle());

@@ -36,7 +36,7 @@ export class ScriptedNode {
   static async listen(t: TestContext): Promise<ScriptedNode> {
     const node = new ScriptedNode();
     const server = createServer(async (incoming, outgoing) => {
-      const body = JSON.parse(await text(incoming).catch(() => "{}"));
+      const body = JSON.parse((await text(incoming).catch(() => "")) || "{}");
       const request = { path: incoming.url!, headers: incoming.headers, body };
       node.requests.push(request);
       const response = node.intercept(request) || [200, await node.#answer(request)];

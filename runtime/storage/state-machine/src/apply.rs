@@ -169,7 +169,8 @@ fn apply_records(
     }
     let answer = match state.producers.check(producer, sequence, state.ts_ms) {
         SequenceCheck::Known(answer) => answer.and_then(|offsets| {
-            let duplicates = state.recent_ids.recall(&records, offsets, state.ts_ms);
+            let duplicates =
+                state.recent_ids.recall(&records, offsets, state.ts_ms, &state.requests);
             Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
         }),
         SequenceCheck::Next => {
@@ -254,7 +255,7 @@ fn admit_ids(
     };
     // An event from another cell names its emitter only in its source, which is compared anyway.
     let emitter = emitter.filter(|_| state.lineage(records.topic).is_none());
-    state.recent_ids.admit((records, emitter), (first, state.ts_ms), share)
+    state.recent_ids.admit((records, emitter), (first, state.ts_ms), &state.requests, share)
 }
 
 /// Appends or schedules a section that a handler of a group has emitted, after [`check_topic_records`]. The

@@ -16,7 +16,7 @@ use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::scheduled::{ScheduleKey, ScheduledRef};
 use tidings_types::layout::transaction::Transaction;
 use tidings_types::limits::{DUPLICATE_WINDOW, DUPLICATE_WINDOW_IDS_MAX};
-use tidings_types::name::CredentialName;
+use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::seam::millis;
 
@@ -135,6 +135,9 @@ fn too_many_ids_shorten_the_window() {
     let clone = state.clone();
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
     assert_eq!(state.shortened_duplicate_windows(state.ts_ms()), [(TOPIC, Duration::from_secs(5))]);
+    let asked = GroupName::new("group").unwrap();
+    assert_eq!(state.duplicate_window(TOPIC, None, state.ts_ms()), Duration::from_secs(5));
+    assert_eq!(state.duplicate_window(TOPIC, Some(&asked), state.ts_ms()), DUPLICATE_WINDOW);
     assert!(!publish(&mut state, TOPIC, &events[1..9], Id));
     assert!(publish(&mut state, TOPIC, &events[..1], Id));
     assert!(!publish(&mut { clone }, TOPIC, &events[..1], Id));

@@ -48,9 +48,9 @@ pub(crate) struct IdTable {
     queue: ChunkedMap<KnownId>,
     /// Only topics that have ids.
     topics: BTreeMap<TopicId, TopicIds>,
-    /// The number of each fingerprint, in shards. No shard is empty.
+    /// The number of each fingerprint.
     #[serde(skip)]
-    index: BTreeMap<u8, Arc<BTreeMap<Fingerprint, Offset>>>,
+    index: FingerprintIndex,
     /// The number of ids of each share that has ids.
     #[serde(skip)]
     share_sizes: BTreeMap<Share, usize>,
@@ -74,16 +74,43 @@ impl Fingerprint {
     }
 }
 
+/// A map from fingerprints to numbers or offsets. Clones share its shards until they change.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct FingerprintIndex {
+    /// No shard is empty.
+    shards: BTreeMap<u8, Arc<BTreeMap<Fingerprint, Offset>>>,
+}
+
+impl FingerprintIndex {
+    pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<Offset> {
+        self.shards.get(&fingerprint.shard())?.get(fingerprint).copied()
+    }
+
+    /// Returns the value that the fingerprint had before.
+    pub(crate) fn insert(&mut self, fingerprint: Fingerprint, value: Offset) -> Option<Offset> {
+        let shard = self.shards.entry(fingerprint.shard()).or_default();
+        Arc::make_mut(shard).insert(fingerprint, value)
+    }
+
+    pub(crate) fn remove(&mut self, fingerprint: &Fingerprint) {
+        let shard = self.shards.get_mut(&fingerprint.shard()).expect("every id is in the index");
+        Arc::make_mut(shard).remove(fingerprint);
+        if shard.is_empty() {
+            self.shards.remove(&fingerprint.shard());
+        }
+    }
+}
+
 impl IdTable {
     pub(crate) fn get(&self, fingerprint: &Fingerprint) -> Option<&KnownId> {
-        self.queue.get(self.number_of(fingerprint)?)
+        self.queue.get(self.index.get(fingerprint)?)
     }
 
     /// The numbers of the scheduled events of a topic with this id, from any source.
     pub(crate) fn scheduled_as(&self, topic: TopicId, id_hash: u64) -> Vec<Offset> {
         let first = Fingerprint { id_hash, topic, is_scheduled: true, emitter: None, hash: 0 };
         let from_first =
-            self.index.get(&first.shard()).into_iter().flat_map(|it| it.range(first..));
+            self.index.shards.get(&first.shard()).into_iter().flat_map(|it| it.range(first..));
         let found = from_first.take_while(|(it, _)| (it.id_hash, it.topic) == (id_hash, topic));
         found.map(|(_, &number)| number).collect()
     }
@@ -107,11 +134,7 @@ impl IdTable {
     pub(crate) fn remove(&mut self, number: Offset) -> Option<KnownId> {
         let id = self.queue.remove(number)?;
         let fingerprint = id.fingerprint;
-        let shard = self.index.get_mut(&fingerprint.shard()).expect("every id is in the index");
-        Arc::make_mut(shard).remove(&fingerprint);
-        if shard.is_empty() {
-            self.index.remove(&fingerprint.shard());
-        }
+        self.index.remove(&fingerprint);
         self.change_topic(fingerprint.topic, |numbers| _ = numbers.remove(number));
         Some(id)
     }
@@ -141,15 +164,10 @@ impl IdTable {
             && self.topics.len() == self.topics_by_size.len()
     }
 
-    fn number_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
-        self.index.get(&fingerprint.shard())?.get(fingerprint).copied()
-    }
-
     /// Returns the number that the fingerprint had before.
     fn add_to_index(&mut self, number: Offset, fingerprint: Fingerprint) -> Option<Offset> {
         self.change_topic(fingerprint.topic, |numbers| numbers.insert(number, ()));
-        Arc::make_mut(self.index.entry(fingerprint.shard()).or_default())
-            .insert(fingerprint, number)
+        self.index.insert(fingerprint, number)
     }
 
     /// Changes the ids of a topic, and keeps the orders by size in step.

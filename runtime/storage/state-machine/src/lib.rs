@@ -48,9 +48,9 @@ mod ancestry;
 
 mod id_table;
 
-mod recent_ids;
-
 mod request_table;
+
+mod recent_ids;
 
 mod schedule;
 
@@ -168,6 +168,7 @@ pub use lineage::Lineage;
 pub use losses::{Loss, LossCause, LossRecord};
 pub use pattern_scope::PatternScopeView;
 pub use request_table::Answer;
+pub use requests::IdHash;
 pub use retention::{Expired, HeldBack};
 pub use retractions::{Missed, Retractions};
 pub use schedule::ScheduledTotals;

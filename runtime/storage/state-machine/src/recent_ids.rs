@@ -8,7 +8,8 @@
 //! [`producers`](crate::producers) recognizes a batch that one process sends again. This module recognizes
 //! an event that a caller publishes again, through any process and in any batch. It remembers a
 //! fingerprint of each event that has a [`DuplicateCheck`], for [`DUPLICATE_WINDOW`] of cluster time
-//! since the original was stored, and for as long as a scheduled original waits.
+//! since the original was stored, and for as long as a scheduled original waits. The id of a request also counts
+//! for as long as the [`RequestTable`] has that request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use tidings_types::seam::millis;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::id_table::{Fingerprint, IdTable, KnownId, Share};
+use crate::request_table::RequestTable;
 
 /// Expired ids that one entry removes, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
@@ -48,7 +50,10 @@ pub(crate) struct RecentIds {
 }
 
 impl Fingerprint {
-    fn of((records, emitter): (&Records, Option<GroupId>), event: &Event) -> Option<Self> {
+    pub(crate) fn of(
+        (records, emitter): (&Records, Option<GroupId>),
+        event: &Event,
+    ) -> Option<Self> {
         let content = [event.kind().as_bytes(), event.key(), event.payload()];
         let time = event.time_ms.to_le_bytes();
         let (content, time): (&[&[u8]], &[u8]) = match event.check {
@@ -72,6 +77,7 @@ impl RecentIds {
         &mut self,
         (records, emitter): (&Records, Option<GroupId>),
         (first, now_ms): (Offset, u64),
+        requests: &RequestTable,
         share: impl Fn() -> Share,
     ) -> Vec<Duplicate> {
         let mut duplicates = Vec::new();
@@ -82,7 +88,10 @@ impl RecentIds {
             let Some(fingerprint) = Fingerprint::of((records, emitter), &event) else {
                 continue;
             };
-            if let Some(original) = self.original(&fingerprint, now_ms) {
+            let original = self.original(&fingerprint, now_ms);
+            if let Some(original) =
+                original.or_else(|| kept_request(requests, &event, &fingerprint))
+            {
                 duplicates.push(Duplicate { idx, original });
                 continue;
             }
@@ -114,6 +123,7 @@ impl RecentIds {
         records: &Records,
         offsets: OffsetRange,
         now_ms: u64,
+        requests: &RequestTable,
     ) -> Option<Vec<Duplicate>> {
         let mut duplicates = Vec::new();
         if !records.has_duplicate_checks() || offsets.n_events == records.n_events {
@@ -122,7 +132,8 @@ impl RecentIds {
         let mut next = offsets.first;
         for (idx, event) in (0_u32..).zip(records.events().flatten()) {
             if let Some(fingerprint) = Fingerprint::of((records, None), &event) {
-                let original = self.original(&fingerprint, now_ms)?;
+                let original = self.original(&fingerprint, now_ms);
+                let original = original.or_else(|| kept_request(requests, &event, &fingerprint))?;
                 if original != next.get() || !offsets.contains(next) {
                     duplicates.push(Duplicate { idx, original });
                     continue;
@@ -192,6 +203,12 @@ impl RecentIds {
         let waiting = || fingerprint.is_scheduled.then(|| self.waiting.get(fingerprint))?;
         recent.or_else(waiting).map(|id| id.original)
     }
+}
+
+/// The offset of the request that this event repeats. Other events than requests cost no lookup.
+fn kept_request(requests: &RequestTable, event: &Event, fingerprint: &Fingerprint) -> Option<u64> {
+    event.reply_address()?;
+    requests.offset_of(fingerprint).map(Offset::get)
 }
 
 fn is_in_window(stored_ms: u64, now_ms: u64) -> bool {

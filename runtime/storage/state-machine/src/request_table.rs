@@ -15,11 +15,12 @@ use tidings_types::limits::ALL_REQUESTS_BYTES_MAX;
 use tidings_types::offset::{LogIndex, Offset};
 
 use crate::chunked_map::ChunkedMap;
+use crate::id_table::{Fingerprint, FingerprintIndex};
 
 /// Unit tests reach a lower limit in less time.
 pub(crate) const BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { ALL_REQUESTS_BYTES_MAX };
 /// The memory of a request without its texts, which is more than its size in a checkpoint.
-const FIXED_BYTES: usize = 160;
+const FIXED_BYTES: usize = 224;
 
 /// How a request has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,8 @@ type Caller = Option<Arc<str>>;
 pub(crate) struct Request {
     pub(crate) group: GroupId,
     pub(crate) caller: Caller,
+    /// Recognizes a repeat of its event. No two requests have the same.
+    pub(crate) fingerprint: Fingerprint,
     /// Identifies the answers that hold data of a key, also after retention has deleted their events.
     /// It is 0 for an event without a key.
     pub(crate) key_hash: u64,
@@ -63,6 +66,8 @@ pub(crate) struct RequestTable {
     /// By number, so the oldest request is first.
     #[serde(skip)]
     positions: ChunkedMap<Position>,
+    #[serde(skip)]
+    offsets: FingerprintIndex,
     #[serde(skip)]
     shares: BTreeMap<Caller, Share>,
     #[serde(skip)]
@@ -103,6 +108,11 @@ impl RequestTable {
 
     pub(crate) fn get(&self, (topic, offset): Position) -> Option<&Request> {
         self.topics.get(&topic)?.get(offset).map(|(_, request)| request)
+    }
+
+    /// The offset of the request with this fingerprint, which names the topic.
+    pub(crate) fn offset_of(&self, fingerprint: &Fingerprint) -> Option<Offset> {
+        self.offsets.get(fingerprint)
     }
 
     /// The open requests for a group among these events.
@@ -153,7 +163,9 @@ impl RequestTable {
     pub(crate) fn restore(&mut self) -> bool {
         for (topic, requests) in self.topics.clone() {
             for (offset, (number, request)) in requests.iter() {
-                if self.last_number < *number || self.positions.get(*number).is_some() {
+                let is_repeated = self.positions.get(*number).is_some()
+                    || self.offset_of(&request.fingerprint).is_some();
+                if *number > self.last_number || is_repeated {
                     return false;
                 }
                 self.add_to_index(*number, (topic, offset), request);
@@ -182,7 +194,9 @@ impl RequestTable {
     fn add_to_index(&mut self, number: Offset, position: Position, request: &Request) {
         let share = self.shares.entry(request.caller.clone()).or_default();
         let queue = share.queues.entry(request.queue()).or_default();
+        let (_, offset) = position;
         self.positions.insert(number, position);
+        self.offsets.insert(request.fingerprint, offset);
         queue.numbers.insert(number, ());
         for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
             *total += request.n_bytes();
@@ -193,6 +207,7 @@ impl RequestTable {
         let share = self.shares.get_mut(&request.caller).expect("every request has its share");
         let queue = share.queues.get_mut(&request.queue()).expect("every request has its queue");
         self.positions.remove(number);
+        self.offsets.remove(&request.fingerprint);
         queue.numbers.remove(number);
         for total in [&mut queue.n_bytes, &mut share.n_bytes, &mut self.n_bytes] {
             *total -= request.n_bytes();

@@ -6,10 +6,14 @@
 //!
 //! The first outcome is the answer for good, so a seek or a redrive does not change it. "No reply" is stored like
 //! any other answer, so it is never confused with a reply that is forgotten.
+//!
+//! A request is found by its position, and by its id until it is forgotten. So neither a slow handler nor a flood of
+//! other ids turns a repeat into a second event.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Records;
@@ -17,12 +21,25 @@ use tidings_types::limits::{ANSWER_KEPT_FOR, DUPLICATE_WINDOW};
 use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
+use xxhash_rust::xxh3::xxh3_64;
 
+use crate::id_table::Fingerprint;
 use crate::request_table::{Answer, Position, Request};
 use crate::state::StateMachine;
 
 /// Old requests that one entry looks at, so that the first entry after a pause does not stop the replica.
 const EXPIRED_PER_ENTRY: usize = 1_024;
+
+/// The hash of the id of a request. A position alone does not identify a request, because a restored cluster, a
+/// topic that was created again, and another cell use the same offsets for other events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdHash(u64);
+
+impl IdHash {
+    pub fn of(id: &str) -> Self {
+        Self(xxh3_64(id.as_bytes()))
+    }
+}
 
 impl StateMachine {
     /// The ids of a group and a topic, if that group reads that topic.
@@ -40,12 +57,15 @@ impl StateMachine {
         &self,
         group: GroupId,
         (topic, offset): (TopicId, Offset),
+        id: IdHash,
         caller: Option<&str>,
     ) -> Option<Answer> {
         if self.topics.get(topic).is_some_and(|it| it.end <= offset) {
             return None;
         }
-        let is_own = |it: &&Request| it.group == group && it.caller.as_deref() == caller;
+        let is_own = |it: &&Request| {
+            it.group == group && it.caller.as_deref() == caller && it.fingerprint.id_hash == id.0
+        };
         let Some(request) = self.requests.get((topic, offset)).filter(is_own) else {
             return Some(Answer::Unavailable);
         };
@@ -65,13 +85,34 @@ impl StateMachine {
         shortened.collect()
     }
 
+    /// How far back a repeated event of a topic is certainly recognized, at this cluster time. `asked` is the group
+    /// of a request.
+    pub fn duplicate_window(
+        &self,
+        topic: TopicId,
+        asked: Option<&GroupName>,
+        now_ms: u64,
+    ) -> Duration {
+        let of_topic = self.recent_ids.shortened_windows(now_ms).find(|(id, _)| *id == topic);
+        let of_topic = of_topic.map_or(DUPLICATE_WINDOW, |(_, window)| window);
+        let Some(asked) = asked else { return of_topic };
+        let of_group =
+            self.shortened_reply_windows(now_ms).into_iter().find(|(name, _)| name == asked);
+        of_group.map_or(DUPLICATE_WINDOW, |(_, window)| window).max(of_topic)
+    }
+
     /// Opens the requests among events that have got the offsets from `first` on.
     pub(crate) fn open_requests(&mut self, records: &Records, first: Offset) {
         for (idx, event) in (0..records.n_events).zip(records.events().flatten()) {
             let Some(address) = event.reply_address() else { continue };
             let Some(&group) = self.group_ids.get(address.group) else { continue };
+            // Only a faulty instance sends a request that was not checked for being a duplicate.
+            let fingerprint = Fingerprint::of((records, None), &event);
+            let fingerprint = fingerprint.filter(|it| self.requests.offset_of(it).is_none());
+            let Some(fingerprint) = fingerprint else { continue };
             let request = Request {
                 group,
+                fingerprint,
                 caller: address.caller.map(Arc::from),
                 key_hash: if event.key().is_empty() { 0 } else { event.key_hash },
                 appended_at: self.applied,

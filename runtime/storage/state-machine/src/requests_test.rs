@@ -20,7 +20,7 @@ use crate::support_test::{
     GROUP, TOPIC, ack, add_dead_letter, apply, command, create_group, event_state, names, redrive,
     with_events,
 };
-use crate::{Answer, EventState, StateMachine};
+use crate::{Answer, EventState, IdHash, StateMachine};
 
 const EVENT: NewEvent<'static> =
     NewEvent { id: "id", kind: "t.v1", key: b"k", time_ms: 1, headers: b"", payload: b"1" };
@@ -56,9 +56,9 @@ fn reply_to(state: &mut StateMachine, offset: u64, json: &str) {
 }
 
 /// Also checks that a checkpoint restores the table with its indexes.
-fn answer(state: &StateMachine, caller: &str, offset: u64) -> Option<Answer> {
+fn answer(state: &StateMachine, caller: &str, offset: u64, id: &str) -> Option<Answer> {
     assert!(StateMachine::decode(&state.encode()).unwrap() == *state);
-    state.answer(GROUP, (TOPIC, Offset::new(offset)), Some(caller))
+    state.answer(GROUP, (TOPIC, Offset::new(offset)), IdHash::of(id), Some(caller))
 }
 
 fn replied(json: &str) -> Option<Answer> {
@@ -78,9 +78,11 @@ fn only_the_caller_gets_the_answer() {
     ask(&mut state, "other", &["b", "a", "c"]);
     (0..4).for_each(|offset| reply_to(&mut state, offset, &offset.to_string()));
     let hidden = || Some(Answer::Unavailable);
-    let all = |caller| [0, 1, 2, 3, 4].map(|offset| answer(&state, caller, offset));
+    let requests = [(0, "id"), (1, "a"), (2, "b"), (3, "c"), (4, "d")];
+    let all = |caller| requests.map(|(offset, id)| answer(&state, caller, offset, id));
     assert_eq!(all("web"), [hidden(), replied("1"), hidden(), hidden(), None]);
     assert_eq!(all("other"), [hidden(), hidden(), replied("2"), replied("3"), None]);
+    assert_eq!(answer(&state, "other", 2, "c"), hidden(), "another request has this offset");
 }
 
 /// The replies come from a stale member, from another group, from a publisher, and in invalid bytes.
@@ -93,9 +95,9 @@ fn a_reply_counts_only_with_the_ack_of_the_asked_group() {
     reply_as(&mut state, (GroupId::new(2), GroupEpoch::FIRST), 1, b"2");
     apply(&mut state, SectionKind::Records, &reply_section(1, b"3"));
     reply_as(&mut state, (GROUP, GroupEpoch::FIRST), 1, b"\xff");
-    assert_eq!(answer(&state, "web", 1), None);
+    assert_eq!(answer(&state, "web", 1, "a"), None);
     ack(&mut state, 0, 2);
-    assert_eq!(answer(&state, "web", 1), Some(Answer::NoReply));
+    assert_eq!(answer(&state, "web", 1, "a"), Some(Answer::NoReply));
     assert_eq!(state.topic(TOPIC).unwrap().end, Offset::new(2));
 }
 
@@ -108,7 +110,7 @@ fn a_redrive_does_not_change_the_answer() {
     redrive(&mut state, GROUP, &[row]).unwrap();
     reply_to(&mut state, 1, "1");
     assert_eq!(event_state(&state, 1), EventState::Settled);
-    assert_eq!(answer(&state, "web", 1), Some(first));
+    assert_eq!(answer(&state, "web", 1, "a"), Some(first));
 }
 
 #[test]
@@ -117,13 +119,32 @@ fn an_answer_outlasts_its_id_and_an_open_request_does_not_expire() {
     ask(&mut state, "web", &["a", "b"]);
     reply_to(&mut state, 1, "1");
     pass(&mut state, millis(DUPLICATE_WINDOW) + 1);
-    assert_eq!(answer(&state, "web", 1), replied("1"));
+    assert_eq!(answer(&state, "web", 1, "a"), replied("1"));
     pass(&mut state, millis(ANSWER_KEPT_FOR));
-    assert_eq!(answer(&state, "web", 1), Some(Answer::Unavailable));
+    assert_eq!(answer(&state, "web", 1, "a"), Some(Answer::Unavailable));
     reply_to(&mut state, 2, "2");
-    assert_eq!(answer(&state, "web", 2), replied("2"));
+    assert_eq!(answer(&state, "web", 2, "b"), replied("2"));
     pass(&mut state, millis(ANSWER_KEPT_FOR) + 1);
     assert!(state.requests.is_empty());
+}
+
+/// The request is repeated while it is open for longer than ids are remembered, and after its late answer.
+#[test]
+fn a_repeat_is_a_duplicate_for_as_long_as_its_request_is_kept() {
+    let mut state = with_events(1);
+    let end_after_repeat = |state: &mut StateMachine| {
+        ask(state, "web", &["a"]);
+        state.topic(TOPIC).unwrap().end.get()
+    };
+    assert_eq!(end_after_repeat(&mut state), 2);
+    pass(&mut state, 3 * millis(DUPLICATE_WINDOW));
+    state = StateMachine::decode(&state.encode()).unwrap();
+    assert_eq!(end_after_repeat(&mut state), 2);
+    reply_to(&mut state, 1, "1");
+    pass(&mut state, millis(DUPLICATE_WINDOW));
+    assert_eq!(end_after_repeat(&mut state), 2);
+    pass(&mut state, millis(ANSWER_KEPT_FOR));
+    assert_eq!(end_after_repeat(&mut state), 3);
 }
 
 #[test]
@@ -139,10 +160,10 @@ fn a_flood_costs_only_the_oldest_answers_of_its_caller() {
         reply_to(&mut state, offset, &large);
     }
     assert!(state.encode().len() < BYTES_MAX);
-    assert_eq!(answer(&state, "web", 1), replied("1"));
-    assert_eq!(answer(&state, "greedy", 2), None);
-    assert_eq!(answer(&state, "greedy", 3), Some(Answer::Unavailable));
-    assert_eq!(answer(&state, "greedy", last), replied(&large));
+    assert_eq!(answer(&state, "web", 1, "quiet"), replied("1"));
+    assert_eq!(answer(&state, "greedy", 2, "slow"), None);
+    assert_eq!(answer(&state, "greedy", 3, "3"), Some(Answer::Unavailable));
+    assert_eq!(answer(&state, "greedy", last, &last.to_string()), replied(&large));
     assert_eq!(state.shortened_reply_windows(state.ts_ms()).len(), 1);
 }
 
@@ -154,7 +175,7 @@ fn an_erasure_removes_the_earlier_requests_of_its_key() {
     reply_to(&mut state, 1, "secret");
     command(&mut state, Command::SkipEvents { events: vec![(TOPIC, Offset::new(2))] }).unwrap();
     reply_to(&mut state, 2, "secret");
-    assert_eq!(answer(&state, "web", 2), Some(Answer::Unavailable));
+    assert_eq!(answer(&state, "web", 2, "b"), Some(Answer::Unavailable));
     let through = state.applied();
     ask(&mut state, "web", &["c"]);
     for (key, first) in [("other", replied("secret")), ("k", Some(Answer::Unavailable))] {
@@ -164,7 +185,7 @@ fn an_erasure_removes_the_earlier_requests_of_its_key() {
             Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false },
         )
         .unwrap();
-        assert_eq!([answer(&state, "web", 1), answer(&state, "web", 3)], [first, None]);
+        assert_eq!([answer(&state, "web", 1, "a"), answer(&state, "web", 3, "c")], [first, None]);
     }
     assert!(!state.encode().windows(6).any(|it| it == b"secret"));
 }

@@ -67,6 +67,8 @@ mod node_check;
 
 mod node;
 
+mod reply;
+
 mod publish;
 
 mod restore;
@@ -174,6 +176,8 @@ pub(crate) enum Command {
     Attached(detached::Args),
     /// Publish events to a topic
     Publish(publish::Args),
+    /// Wait for the reply to a request that is stored already
+    Reply(reply::Args),
     /// Print events of one or more topics, by default only new ones
     Tail(tail::Args),
     Consume(consume::Args),
@@ -272,6 +276,7 @@ impl Command {
             Self::Detached(args) => detached::run(args),
             Self::Attached(args) => detached::run_attached(args),
             Self::Publish(args) => wait_for(publish::run(context, args)),
+            Self::Reply(args) => wait_for(reply::run(context, args)),
             Self::Audit(args) => wait_for(audit::run(context, args)),
             Self::Tail(args) => wait_for(tail::run(context, args)),
             Self::Consume(args) => wait_for(consume::run(context, args)),

@@ -5,7 +5,10 @@ use clap::Command;
 /// The heading and the commands of each section. Their descriptions come from their definitions.
 const SECTIONS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "new", "serve", "status"]),
-    ("Publish and read events", &["publish", "tail", "consume", "event", "schedule", "scheduled"]),
+    (
+        "Publish and read events",
+        &["publish", "reply", "tail", "consume", "event", "schedule", "scheduled"],
+    ),
     ("Manage topics", &["topic", "erase", "schema", "asyncapi"]),
     ("Connect other systems", &["bridge", "webhook", "outbox"]),
     ("Manage services", &["service", "group", "dead", "state", "instance", "credential"]),

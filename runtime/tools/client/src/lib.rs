@@ -18,6 +18,9 @@ mod publish;
 
 mod node_client;
 
+mod ask;
+
+pub use ask::StoredRequest;
 pub use connection::{Connection, Response};
 pub use error::ClientError;
 pub use node_client::NodeClient;

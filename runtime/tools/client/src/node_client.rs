@@ -83,24 +83,42 @@ impl NodeClient {
 
     /// Sends a request, and decodes its response.
     pub async fn call<T: DeserializeOwned>(&self, request: Request<T>) -> Result<T, ClientError> {
-        self.send(Call::of(&request)).await?.json()
+        self.send(Call::of(&request), self.timeout()).await?.json()
+    }
+
+    /// As [`NodeClient::call`] for a request that changes nothing, with this much time for each node.
+    pub(crate) async fn call_within<T: DeserializeOwned>(
+        &self,
+        request: Request<T>,
+        per_node: Duration,
+    ) -> Result<T, ClientError> {
+        self.send(Call::of(&request), per_node * self.shared.servers.len() as u32).await?.json()
+    }
+
+    /// The time that a call may take.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.shared.wait_max
     }
 
     /// Sends a request whose response is not JSON.
     pub async fn bytes(&self, request: &Request<()>) -> Result<Bytes, ClientError> {
-        Ok(self.send(Call::of(request)).await?.body)
+        Ok(self.send(Call::of(request), self.timeout()).await?.body)
     }
 
     /// Boxed, so that only this crate compiles the code.
     #[inline(never)]
-    fn send<'a>(&'a self, call: Call<'a>) -> Sending<'a> {
-        Box::pin(self.send_in_turn(call))
+    fn send<'a>(&'a self, call: Call<'a>, wait_max: Duration) -> Sending<'a> {
+        Box::pin(self.send_in_turn(call, wait_max))
     }
 
     /// Sends the request to one node after the other.
-    async fn send_in_turn(&self, call: Call<'_>) -> Result<Response, ClientError> {
-        let Shared { servers, current, has_answered, wait_max, .. } = &*self.shared;
-        let deadline = Instant::now() + *wait_max;
+    async fn send_in_turn(
+        &self,
+        call: Call<'_>,
+        wait_max: Duration,
+    ) -> Result<Response, ClientError> {
+        let Shared { servers, current, has_answered, .. } = &*self.shared;
+        let deadline = Instant::now() + wait_max;
         let in_turn = servers.iter().enumerate().cycle().skip(current.load(Ordering::Relaxed));
         let mut n_left = servers.len() as u32;
         let mut failed = Vec::new();

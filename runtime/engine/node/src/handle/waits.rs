@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 pub use tidings_state_machine::Answer;
+use tidings_state_machine::IdHash;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
 use tidings_types::offset::Offset;
 use tokio::sync::oneshot;
@@ -25,6 +26,17 @@ pub enum NotSettled {
     Timeout,
     /// No group of this name reads the topic.
     NotSubscribed,
+}
+
+/// A request that is in the log.
+#[derive(Clone, Debug)]
+pub struct StoredRequest<'a> {
+    /// The group that was asked.
+    pub group: GroupName,
+    pub topic: TopicName,
+    pub offset: Offset,
+    /// The id of the event.
+    pub id: &'a str,
 }
 
 impl NodeHandle {
@@ -106,11 +118,13 @@ impl NodeHandle {
     /// process has stopped.
     pub async fn wait_for_answer(
         &self,
-        (group, caller): (GroupName, Option<&CredentialName>),
-        (topic, offset): (TopicName, Offset),
+        request: StoredRequest<'_>,
+        caller: Option<&CredentialName>,
         wait_max: Duration,
     ) -> Option<Answer> {
-        let wait = Wait { group, topic, goal: Goal::Answered(offset, caller.cloned()) };
+        let StoredRequest { group, topic, offset, id } = request;
+        let goal = Goal::Answered { offset, id: IdHash::of(id), caller: caller.cloned() };
+        let wait = Wait { group, topic, goal };
         match timeout(wait_max, self.wait(wait)).await.ok()?.ok()? {
             WaitEnd::Answered(answer) => Some(answer),
             WaitEnd::NotSubscribed | WaitEnd::Reached => Some(Answer::Unavailable),

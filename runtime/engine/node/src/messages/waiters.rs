@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
-use tidings_state_machine::{Answer, EventState, StateMachine};
+use tidings_state_machine::{Answer, EventState, IdHash, StateMachine};
 use tidings_types::effect::Effect;
 use tidings_types::id::TopicId;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
@@ -34,7 +34,11 @@ pub(crate) enum Goal {
     Subscribed,
     Settled(Offset),
     /// The request of this credential has its answer.
-    Answered(Offset, Option<CredentialName>),
+    Answered {
+        offset: Offset,
+        id: IdHash,
+        caller: Option<CredentialName>,
+    },
 }
 
 /// How a wait has ended.
@@ -58,9 +62,9 @@ impl Wait {
                 EventState::Settled => Ok(WaitEnd::Reached),
                 _ => Err((topic, offset)),
             },
-            Goal::Answered(offset, ref caller) => {
+            Goal::Answered { offset, id, ref caller } => {
                 let caller = caller.as_ref().map(CredentialName::as_str);
-                let answer = state.answer(group, (topic, offset), caller);
+                let answer = state.answer(group, (topic, offset), id, caller);
                 answer.map(WaitEnd::Answered).ok_or((topic, offset))
             }
         }

@@ -24,6 +24,7 @@ use tidings_types::offset::EventPosition;
 use tokio::time::timeout;
 
 use crate::api::replies::ReplyWait;
+use crate::api::retries::Retry;
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
 use crate::error_codes;
@@ -53,6 +54,7 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     let id = find_topic(&api, &name).await?;
     let (head, body) = call.request.http.into_parts();
     let caller = Caller::of(&head.extensions);
+    let mut retry = Retry::of(api.handle(), &head.headers, id)?;
     let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
     let parser = || {
         let mut events = match format {
@@ -79,13 +81,21 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     if let Some(client) = client {
         name_publisher(&mut events, client);
     }
-    if !is_one {
-        return publish_all((&api, &caller), name, id, events).await;
+    // Boxed, because most publishes are no retries, and their futures should stay small.
+    if let Some(retry) = &mut retry {
+        Box::pin(retry.admit(api.handle(), wait.as_ref().map(ReplyWait::group))).await?;
     }
-    let event = events.into_iter().next().expect("only a batch can be empty");
-    let published = publish_one((&api, &caller), (name, id), event, wait.is_some()).await?;
+    let mut published = if is_one {
+        let event = events.into_iter().next().expect("only a batch can be empty");
+        publish_one((&api, &caller), (name, id), event, wait.is_some()).await?
+    } else {
+        publish_all((&api, &caller), name, id, events).await?
+    };
     // A request that waits must not hold the memory for bodies.
     drop(body);
+    if let Some(retry) = &retry {
+        Box::pin(retry.warn_if_forgotten(api.handle(), &mut published)).await;
+    }
     match wait {
         Some(wait) => Box::pin(wait.respond((&api, &caller), published)).await,
         None => json(StatusCode::CREATED, &published),
@@ -145,7 +155,7 @@ async fn publish_all(
     name: TopicName,
     topic: TopicId,
     request: Vec<EventRequest<'_>>,
-) -> ApiResult<PublishedInfo> {
+) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
     let mut buffers = vec![[0; ID_BYTES]; request.len()];
     let now_ms = now_ms(api, &request).await?;
@@ -173,7 +183,7 @@ async fn publish_all(
     }
     let (topic, count, warnings) = (name.into(), Some(events.len() as u64), warnings(&checked));
     let result = EventResult { partition, ..EventResult::default() };
-    let published = PublishedInfo {
+    Ok(PublishedInfo {
         topic,
         result,
         first_offset,
@@ -181,8 +191,7 @@ async fn publish_all(
         events: results,
         warnings,
         ..Default::default()
-    };
-    json(StatusCode::CREATED, &published)
+    })
 }
 
 /// The time from which delays count.

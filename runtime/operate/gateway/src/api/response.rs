@@ -37,6 +37,12 @@ impl<T> Reply<T> {
         self.0.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         self
     }
+
+    /// Says where the caller should ask next.
+    pub(super) fn with_location(mut self, location: HeaderValue) -> Self {
+        self.0.headers_mut().insert(header::LOCATION, location);
+        self
+    }
 }
 
 impl<T> IntoResponse for Reply<T> {

@@ -109,3 +109,67 @@ fn a_refused_request_stores_nothing() {
     let refused = handle(&node, json!({"outcome": "ack", "reply": "a".repeat(REPLY_BYTES_MAX)}));
     assert!(refused.text().contains("reply of 65538 bytes exceeds 65536"), "{}", refused.text());
 }
+
+/// The caller follows `location` to other nodes. A wrong caller, id or offset must not get its reply.
+#[test]
+fn a_pending_request_is_awaited_by_its_position() {
+    let nodes = Served::start_cluster();
+    create_group(&nodes[0]);
+    let (web, other) = (publisher(&nodes[0], "web"), publisher(&nodes[0], "other"));
+    let pending = ask(&nodes[0], &web, Some("a&b"), 0);
+    let location = "/v1/topics/users/events/0/reply?reply_from=mail&id=a%26b";
+    assert_eq!(pending.status, 202);
+    assert!(
+        pending.head.lines().any(|line| line == format!("location: {location}")),
+        "{pending:?}"
+    );
+    assert_eq!(nodes[1].ask("GET", &format!("{location}&wait_ms=0"), &web, "").status, 202);
+
+    let answer = thread::scope(|scope| {
+        let waiting =
+            scope.spawn(|| nodes[2].ask("GET", &format!("{location}&wait_ms=30000"), &web, ""));
+        handle(&nodes[0], json!({"outcome": "ack", "reply": 7}));
+        waiting.join().unwrap()
+    });
+    let expected =
+        json!({"id": "a&b", "topic": "users", "offset": 0, "outcome": "replied", "reply": 7});
+    assert_eq!((answer.status, answer.json()), (200, expected));
+    for (headers, path) in [
+        (&other, location.to_owned()),
+        (&web, location.replace("a%26b", "another")),
+        (&web, location.replace("/0/", "/1/")),
+    ] {
+        assert_eq!(
+            nodes[1].ask("GET", &path, headers, "").json()["outcome"],
+            "unavailable",
+            "{path}"
+        );
+    }
+    assert_eq!(nodes[0].get("/v1/topics/users").json()["end"], 1);
+}
+
+/// The client has waited out an outage, and the ids of its first attempt may have expired.
+#[test]
+fn a_retry_that_is_older_than_the_memory_of_ids_stores_nothing() {
+    let node = Served::start_in_memory();
+    create_group(&node);
+    let retry = |query: &str, age_ms: &str| {
+        let headers = format!("{OPERATOR}tidings-retry-age-ms: {age_ms}\r\n");
+        node.ask(
+            "POST",
+            &format!("{EVENTS}{query}"),
+            &headers,
+            r#"{"id":"a","type":"a.v1","data":1}"#,
+        )
+    };
+    for query in ["", "?reply_from=mail"] {
+        let refused = retry(query, "600000");
+        assert_eq!(
+            (refused.code().as_str(), &refused.json()["retry"]),
+            ("T0139", &json!("unknown"))
+        );
+    }
+    assert_eq!(retry("", "soon").code(), "T0208");
+    assert_eq!(retry("", "3000").json(), json!({"id": "a", "topic": "users", "offset": 0}));
+    assert_eq!(retry("", "4000").json()["duplicate"], true);
+}

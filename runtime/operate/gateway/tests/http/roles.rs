@@ -71,6 +71,7 @@ impl Person {
             CreateTopic => ("", r#"{"name":"users"}"#),
             RegisterSchema => ("", "{}"),
             CancelScheduled => ("?topic=users", ""),
+            WaitForReply => ("?reply_from=mail&id=e1", ""),
             ShowChain | ShowState => ("?key=k0", ""),
             _ if route.method() == "GET" => ("", ""),
             _ => ("?wrong=1", "{}"),
@@ -108,9 +109,8 @@ fn allowed(route: Route) -> &'static str {
         ShowCaller | DescribeApi | ExplainCode | StopClient => {
             "program stranger metrics viewer reader owner neighbour"
         }
-        Publish | Lease | Report | CreateTopic | RegisterSchema | CancelScheduled => {
-            "program owner"
-        }
+        Publish | WaitForReply | Lease | Report | CreateTopic | RegisterSchema
+        | CancelScheduled => "program owner",
         Metrics => "metrics viewer reader owner neighbour",
         ShowGroup => "program viewer reader owner neighbour",
         ShowState => "program reader owner",

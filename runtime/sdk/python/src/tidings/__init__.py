@@ -18,6 +18,7 @@ from .client import AsyncClient, Published, Scheduled
 from .cx import Batch, Cx, DbCx, Item, add_event_fields
 from .duration import Duration
 from .errors import (
+    AskedByHandler,
     AskError,
     AskTimeout,
     DeadLettered,
@@ -45,6 +46,7 @@ __all__ = [
     "AnyEvent",
     "AskError",
     "AskTimeout",
+    "AskedByHandler",
     "AsyncClient",
     "Batch",
     "Batching",

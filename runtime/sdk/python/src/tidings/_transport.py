@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from ._wire import Problem, Response
+from .duration import millis
 from .errors import Refused, Unavailable
 from .failure import describe
 from .settings import Nodes
@@ -24,6 +25,10 @@ Body = TypeVar("Body", bound=Response)
 PATIENCE = 3.0
 _PAUSE_FIRST = 0.05
 _PAUSE_MAX = 1.0
+
+# A node refuses a retry if the cluster may have forgotten the ids of an attempt of this age.
+_RETRY_AGE = "tidings-retry-age-ms"
+_IDS_FORGOTTEN = "T0139"
 
 
 class RawResponse(NamedTuple):
@@ -79,13 +84,18 @@ class Transport(ABC):
     ) -> Body:
         """Raises `Refused` or `Unavailable`. A healthy node may take `wait` seconds to answer."""
         n_failures, n_nodes = 0, len(self.nodes.urls)
-        reason, is_outcome_unknown = "too many other requests were waiting", False
+        reason = "too many other requests were waiting"
+        # When the first attempt with an unknown outcome was sent.
+        unknown_since: float | None = None
         while (time_left := deadline - monotonic()) > 0:
             node, n_rounds = self.nodes.current, n_failures // n_nodes
             url = node + (path if isinstance(path, str) else path())
             limit = min(time_left, wait + PATIENCE * (1 + n_rounds))
             own_headers = self.nodes.headers()
             all_headers = {**own_headers, **(headers or {})}
+            sent_at = monotonic()
+            if unknown_since is not None:
+                all_headers[_RETRY_AGE] = str(millis(sent_at - unknown_since))
             status, answer = await self._attempt(method, url, body, all_headers, expected, limit)
             if not isinstance(answer, Problem):
                 for warning in answer.warnings:
@@ -95,16 +105,20 @@ class Transport(ABC):
                 continue
             if status < 500 and answer.retry in ("never", "after_refresh"):
                 refusal = _refusal(status, answer)
-                refusal.follows_unknown_outcome = is_outcome_unknown
+                refusal.follows_unknown_outcome = unknown_since is not None
                 raise refusal
+            if answer.code == _IDS_FORGOTTEN:
+                raise Unavailable(f"the request may have been carried out: {answer.detail}", True)
             log.debug("%s %s has failed: %s", method, url, answer.detail)
             reason = f"{node}: {answer.detail}"
-            is_outcome_unknown |= answer.retry == "unknown" or status == 500
+            if unknown_since is None and (answer.retry == "unknown" or status == 500):
+                unknown_since = sent_at
             n_failures += 1
             if status != 429:
                 self.nodes.leave(node)
             if status == 429 or n_failures % n_nodes == 0:
                 await self.sleep(min(_pause(n_rounds, answer), deadline - monotonic()))
+        is_outcome_unknown = unknown_since is not None
         effect = "may have been carried out" if is_outcome_unknown else "was not carried out"
         raise Unavailable(f"the request has timed out, and {effect}: {reason}", is_outcome_unknown)
 

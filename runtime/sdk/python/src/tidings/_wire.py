@@ -78,6 +78,7 @@ class Schedule(Response):
 
 
 class Answer(Response):
+    offset: int
     outcome: str
     reply: Raw = ABSENT
     error: str | None = None

@@ -128,6 +128,22 @@ class Client:
             lambda client: client.ask(group, request, id=id, headers=headers, timeout=timeout)
         )
 
+    def wait_for_reply(
+        self,
+        group: str | Group,
+        request_type: type[Request[Reply]],
+        *,
+        id: str,
+        offset: int,
+        timeout: Duration | None = None,
+    ) -> Reply:
+        """Waits for the reply to a stored request; see `AsyncClient.wait_for_reply`."""
+        return self._call(
+            lambda client: client.wait_for_reply(
+                group, request_type, id=id, offset=offset, timeout=timeout
+            )
+        )
+
     @overload
     def state(
         self, group: Group[State], key: str, *, after: Published | None = None

@@ -18,8 +18,16 @@ from ._postgres.outbox import Publication
 from ._schemas import AsyncSchemas, Schemas
 from ._transport import Body, Slots, Transport
 from .duration import Duration, millis, seconds
-from .errors import AskError, AskTimeout, DeadLettered, NoReply, Refused, Unavailable
-from .event import Event, RawEvent, Reply, Request, encode, new_id, reply_adapter
+from .errors import (
+    AskedByHandler,
+    AskError,
+    AskTimeout,
+    DeadLettered,
+    NoReply,
+    Refused,
+    Unavailable,
+)
+from .event import Event, RawEvent, Reply, Request, declaration_of, encode, new_id, reply_adapter
 from .failure import describe
 from .postgres import AsyncTransaction
 from .settings import Nodes, Settings
@@ -59,6 +67,16 @@ class Scheduled:
     is_duplicate: bool
 
 
+@dataclass(frozen=True, slots=True)
+class _StoredRequest:
+    """A request that is in the log, and the group that was asked."""
+
+    group: str
+    topic: str
+    offset: int
+    id: str
+
+
 class Group(Protocol[State]):
     """A `Service`, as far as a client needs it."""
 
@@ -74,8 +92,9 @@ class AsyncClient:
             await client.publish(OrderPaid(order_id="7", cents=1200))
 
     A failed request is repeated at the next node until `timeout` has passed, and then raises
-    `Unavailable`. Each event gets an id first, so it is stored once. A request that can never
-    succeed raises `Refused`. The other arguments are the `Settings`.
+    `Unavailable`. Each event gets an id first, so it is stored once: the repeats also end if the
+    cluster may have forgotten that id. A request that can never succeed raises `Refused`. The other
+    arguments are the `Settings`.
 
     Each event loop that uses the client gets its own connections, which close when that loop ends.
     """
@@ -236,40 +255,69 @@ class AsyncClient:
     ) -> Reply:
         """Publishes a request, and returns the value that its handler in `group` has returned.
 
-        A repeat with the same `id` gets the same reply, and is not handled again. The default
-        `timeout` is the timeout of the client. After an `AskError`, such as `AskTimeout`,
-        `NoReply` or `DeadLettered`, the event is stored.
+        The request is published once, however long the wait takes. A repeat with the same `id`
+        gets the same reply, and is not handled again, until ten minutes after that reply. The
+        default `timeout` is the timeout of the client.
+
+        After an `AskError`, such as `AskTimeout`, `NoReply` or `DeadLettered`, the event is stored.
+        In a handler it raises `AskedByHandler`, because waiting handlers could take all workers.
         """
         id, name = id or new_id(), group if isinstance(group, str) else group.group
+        _refuse_in_handler(name)
         new = encode(request, id, headers)
         limit = self._timeout if timeout is None else seconds(timeout)
         end = time.monotonic() + limit
-
-        def query() -> str:
-            wait = min(_WAIT_MAX, end - time.monotonic())
-            return "?" + urlencode({"reply_from": name, "wait_ms": millis(wait)})
-
-        post = partial(self._post, new, _wire.Answer, end + _WAIT_MARGIN, query)
         async with self._admit([request], self._asks, end + _WAIT_MARGIN):
-            answer = await post()
-            try:
-                while answer.outcome == "pending" and time.monotonic() < end:
-                    answer = await post()
-            except Unavailable as error:
-                raise AskTimeout(id, f"no node has sent its reply within {limit:g} s") from error
-            except Refused as error:
-                raise AskError(id, f"the wait for its reply was refused: {error}") from error
-        match answer.outcome:
-            case "replied":
-                return _decode_reply(request, id, bytes(answer.reply))
-            case "pending":
-                raise AskTimeout(id, f"{name} has not replied within {limit:g} s")
-            case "no_reply":
-                raise NoReply(id, f"{name} has settled it without a reply")
-            case "dead_letter":
-                raise DeadLettered(id, f"it is a dead letter of {name}: {answer.error}")
-            case other:
-                raise AskError(id, f"its reply is unavailable: {answer.error or other}")
+            query = partial(_wait_query, {"reply_from": name}, end)
+            answer = await self._post(new, _wire.Answer, end + _WAIT_MARGIN, query)
+            stored = _StoredRequest(name, new.topic, answer.offset, id)
+            if answer.outcome == "pending" and time.monotonic() < end:
+                answer = await self._wait(stored, end)
+        return _reply_of(answer, type(request), stored, limit)
+
+    async def wait_for_reply(
+        self,
+        group: str | Group,
+        request_type: type[Request[Reply]],
+        *,
+        id: str,
+        offset: int,
+        timeout: Duration | None = None,
+    ) -> Reply:
+        """Waits for the reply to a stored request, and publishes nothing.
+
+        `id` and `offset` are the `event_id` and the `offset` of an `AskTimeout`, also from another
+        process with the same credential. The result and the errors are those of `ask`.
+        """
+        name = group if isinstance(group, str) else group.group
+        _refuse_in_handler(name)
+        stored = _StoredRequest(name, declaration_of(request_type).topic, offset, id)
+        limit = self._timeout if timeout is None else seconds(timeout)
+        end = time.monotonic() + limit
+        async with self._admit([], self._asks, end + _WAIT_MARGIN):
+            answer = await self._wait(stored, end)
+        return _reply_of(answer, request_type, stored, limit)
+
+    async def _wait(self, request: _StoredRequest, end: float) -> _wire.Answer:
+        """Waits by the position of the request, until it has an answer or `end` has passed."""
+        route = f"/v1/topics/{quote(request.topic, safe='')}/events/{request.offset}/reply"
+
+        def path() -> str:
+            return route + _wait_query({"reply_from": request.group, "id": request.id}, end)
+
+        try:
+            while True:
+                answer = await self._transport.request(
+                    "GET", path, None, _wire.Answer, deadline=end + _WAIT_MARGIN, wait=_WAIT_MAX
+                )
+                if answer.outcome != "pending" or time.monotonic() >= end:
+                    return answer
+        except Unavailable as error:
+            reason = "no node has sent its reply in time"
+            raise AskTimeout(request.id, request.offset, reason) from error
+        except Refused as error:
+            reason = f"the wait for its reply was refused: {error}"
+            raise AskError(request.id, request.offset, reason) from error
 
     @overload
     async def state(
@@ -368,10 +416,39 @@ def _naming_ids(events: list[_wire.NewEvent]) -> Iterator[None]:
         raise
 
 
-def _decode_reply(request: Request[Reply], id: str, encoded: bytes) -> Reply:
-    adapter = reply_adapter(type(request))
-    try:
-        reply: Reply = adapter.validate_json(encoded) if adapter else json.loads(encoded)
-    except ValueError as error:
-        raise AskError(id, f"its reply cannot be decoded: {describe(error)}") from error
-    return reply
+def _refuse_in_handler(group: str) -> None:
+    if _tracing.handled.get():
+        raise AskedByHandler(
+            f"a handler cannot ask {group}: two services that wait for each other would stop; "
+            "emit an event instead"
+        )
+
+
+def _wait_query(fields: Mapping[str, str], end: float) -> str:
+    """The query of the next part of a wait."""
+    wait = min(_WAIT_MAX, end - time.monotonic())
+    return "?" + urlencode({**fields, "wait_ms": millis(wait)})
+
+
+def _reply_of(
+    answer: _wire.Answer, request_type: type[Request[Reply]], request: _StoredRequest, limit: float
+) -> Reply:
+    """Decodes the reply, or raises the error of the outcome."""
+    id, offset, group = request.id, request.offset, request.group
+    match answer.outcome:
+        case "replied":
+            adapter, encoded = reply_adapter(request_type), bytes(answer.reply)
+            try:
+                reply: Reply = adapter.validate_json(encoded) if adapter else json.loads(encoded)
+            except ValueError as error:
+                reason = f"its reply cannot be decoded: {describe(error)}"
+                raise AskError(id, offset, reason) from error
+            return reply
+        case "pending":
+            raise AskTimeout(id, offset, f"{group} has not replied within {limit:g} s")
+        case "no_reply":
+            raise NoReply(id, offset, f"{group} has settled it without a reply")
+        case "dead_letter":
+            raise DeadLettered(id, offset, f"it is a dead letter of {group}: {answer.error}")
+        case other:
+            raise AskError(id, offset, f"its reply is unavailable: {answer.error or other}")

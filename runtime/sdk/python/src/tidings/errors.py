@@ -52,7 +52,8 @@ class Unavailable(TidingsError):
 
     Attributes:
         is_outcome_unknown: A node may have carried out the request.
-        event_ids: The ids of the events that were sent, with which a repeat stores them only once.
+        event_ids: The ids of the events that were sent. A repeat with these ids stores them only
+            once, for as long as the topic remembers ids: ten minutes, or less under heavy traffic.
     """
 
     def __init__(self, message: str, is_outcome_unknown: bool = True) -> None:
@@ -61,16 +62,22 @@ class Unavailable(TidingsError):
         self.event_ids: list[str] = []
 
 
+class AskedByHandler(TidingsError):
+    """A handler, or a task that it has started, wants to wait for a reply. Nothing was sent."""
+
+
 class AskError(TidingsError):
     """The event of an `ask` is stored, but the caller gets no usable reply.
 
     Attributes:
         event_id: The id of the stored event.
+        offset: The offset of the stored event.
     """
 
-    def __init__(self, event_id: str, reason: str) -> None:
-        super().__init__(event_id, reason)
+    def __init__(self, event_id: str, offset: int, reason: str) -> None:
+        super().__init__(event_id, offset, reason)
         self.event_id = event_id
+        self.offset = offset
         self.reason = reason
 
     def __str__(self) -> str:
@@ -78,7 +85,7 @@ class AskError(TidingsError):
 
 
 class AskTimeout(AskError):
-    """The event is not handled yet. Ask again with `id=error.event_id` to wait for its reply."""
+    """The event is not handled yet. `wait_for_reply` takes its id and offset, and waits longer."""
 
 
 class NoReply(AskError):

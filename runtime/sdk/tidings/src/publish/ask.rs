@@ -5,12 +5,13 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 use tidings_core::error::PublishError as NodeError;
-use tidings_node::handle::waits::Answer;
+use tidings_node::handle::waits::{Answer, StoredRequest};
 use tidings_types::cell::ForeignKey;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::layout::headers::ReplyAddress;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::{CredentialName, GroupName, TopicName};
+use tidings_types::offset::Offset;
 use tokio::time::sleep;
 
 use super::{EncodedEvent, PublishError, Publisher, topic_name};
@@ -54,7 +55,7 @@ impl<R: Request> Request for WithHeaders<R> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum AskError {
-    /// A handler has called `ask`. Nothing was published.
+    /// A handler has called `ask` or `wait_for_reply`. Nothing was published.
     #[error(
         "a handler cannot ask {group}: two services that wait for each other would stop; emit an event instead"
     )]
@@ -84,15 +85,17 @@ pub enum AskError {
     /// The event could not be published. [`PublishError::retry`] tells whether it may have been stored.
     #[error(transparent)]
     Publish(#[from] PublishError),
-    /// The event will still be handled. Ask again [with its id](Event::with_id) to wait longer.
+    /// The event will still be handled. [`Publisher::wait_for_reply`] waits longer.
     #[error(
-        "the event {id} is stored, but {group} has not answered within {timeout:?}; ask again with this id"
+        "the event {id} is stored at offset {offset}, but {group} has not answered within {timeout:?}"
     )]
     Timeout {
         /// The group that was asked.
         group: String,
         /// Id of the stored event.
         id: EventId,
+        /// Offset of the stored event.
+        offset: Offset,
         /// The time that the caller has allowed.
         timeout: Duration,
     },
@@ -155,8 +158,8 @@ impl Publisher {
     /// # }
     /// ```
     ///
-    /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer for ten minutes.
-    /// `docs/recipes/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
+    /// A repeat [with the same id](Event::with_id) is not handled again, and gets the same answer, until ten minutes
+    /// after that answer. `docs/recipes/replies.md` has the limits. `timeout` counts from the moment at which the event is stored. A
     /// [broadcast](crate::plan::Plan::broadcast) service is asked in this process.
     ///
     /// # Errors
@@ -168,7 +171,7 @@ impl Publisher {
         timeout: Duration,
     ) -> Result<R::Reply, AskError> {
         let group = group.to_owned();
-        if self.is_in_worker {
+        if self.is_used_by_handler() {
             return Err(AskError::AskedByHandler { group });
         }
         let topic = topic_name(R::TOPIC, R::TYPE)?;
@@ -192,8 +195,61 @@ impl Publisher {
         let stored = self.node.publish(topic_id, &event, DuplicateCheck::Id).await;
         encoded.put_back();
         let offset = stored.map_err(PublishError::from)?.position.offset;
+        let request = StoredRequest { group: asked, topic, offset, id: id.as_str() };
+        self.reply_to(request, group, id.clone(), timeout).await
+    }
 
-        match self.handle.wait_for_answer((asked, caller), (topic, offset), timeout).await {
+    /// Waits for the reply to a stored request of the type `R`, and publishes nothing. `id` and `offset` come from
+    /// [`AskError::Timeout`], also in another process with the same credential.
+    ///
+    /// ```no_run
+    /// # use tidings::prelude::*;
+    /// # #[derive(Event, Serialize, Deserialize)]
+    /// # #[event(topic = "rooms", type = "room.requested.v1", key = room)]
+    /// # struct RoomRequested { room: u32 }
+    /// # impl Request for RoomRequested { type Reply = bool; }
+    /// # async fn example(publisher: Publisher) -> Result<(), AskError> {
+    /// let is_booked = match publisher.ask("booking", &RoomRequested { room: 7 }, 2.secs()).await {
+    ///     Err(AskError::Timeout { id, offset, .. }) => {
+    ///         publisher.wait_for_reply::<RoomRequested>("booking", id.as_str(), offset, 1.hours()).await?
+    ///     }
+    ///     answered => answered?,
+    /// };
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`ask`](Self::ask) for a stored event. [`AskError::Unavailable`] if the answer is no longer
+    /// kept, or if another event has this offset.
+    pub async fn wait_for_reply<R: Request>(
+        &self,
+        group: &str,
+        id: &str,
+        offset: Offset,
+        timeout: Duration,
+    ) -> Result<R::Reply, AskError> {
+        if self.is_used_by_handler() {
+            return Err(AskError::AskedByHandler { group: group.to_owned() });
+        }
+        let topic = topic_name(R::TOPIC, R::TYPE)?;
+        let Ok(service) = GroupName::new(group) else {
+            return Err(AskError::NotSubscribed { group: group.to_owned(), topic: R::TOPIC });
+        };
+        let request = StoredRequest { group: self.handle.group_of(&service), topic, offset, id };
+        self.reply_to(request, group.to_owned(), EventId::chosen(id), timeout).await
+    }
+
+    /// `group` and `id` are for the errors.
+    async fn reply_to<Reply: DeserializeOwned>(
+        &self,
+        request: StoredRequest<'_>,
+        group: String,
+        id: EventId,
+        timeout: Duration,
+    ) -> Result<Reply, AskError> {
+        let offset = request.offset;
+        match self.handle.wait_for_answer(request, self.handle.own_credential(), timeout).await {
             Some(Answer::Replied(json)) => Json::decode(json.as_bytes())
                 .map_err(|source| AskError::Undecodable { group, id, source }),
             Some(Answer::NoReply) => Err(AskError::NoReply { group, id }),
@@ -201,7 +257,7 @@ impl Publisher {
                 Err(AskError::DeadLetter { group, id, message: message.to_string() })
             }
             Some(Answer::Unavailable) => Err(AskError::Unavailable { group, id }),
-            None => Err(AskError::Timeout { group, id, timeout }),
+            None => Err(AskError::Timeout { group, id, offset, timeout }),
         }
     }
 

@@ -1,10 +1,12 @@
 //! A request gets the reply of its own handler call, wherever it is sent and whatever fails.
 
+use std::sync::{Arc, OnceLock};
+
 use tidings::prelude::*;
 use tidings::testkit::TestNode;
 use tidings_admin::{NodeInternals, SeekTo};
 use tidings_types::layout::command::Command;
-use tidings_types::limits::REPLY_BYTES_MAX;
+use tidings_types::limits::{DUPLICATE_WINDOW, REPLY_BYTES_MAX};
 use tidings_types::name::{GroupName, TopicName};
 use tokio::join;
 use tokio::time::{Instant, sleep};
@@ -20,6 +22,7 @@ struct Drawn {
 enum Script {
     Reply,
     Slow,
+    Later,
     FailOnce,
     Silent,
     Skip,
@@ -66,6 +69,9 @@ impl Tickets {
             Script::FailOnce if cx.attempt() == 1 => {
                 cx.reply(0);
                 return Err(Failure::retryable("not yet"));
+            }
+            Script::Later if cx.attempt() == 1 => {
+                return Err(Failure::retryable_in(13.mins(), "closed"));
             }
             Script::Skip => return Err(Failure::skip("closed")),
             Script::Fatal => return Err(Failure::fatal("out of paper")),
@@ -162,6 +168,56 @@ async fn the_id_of_a_timeout_fetches_the_reply() {
     let Err(AskError::Timeout { id, .. }) = asked else { panic!("{asked:?}") };
     assert_eq!(draw(node.publisher(), Script::Slow, id.as_str()).await, Ok(1));
     assert_eq!(node.attempts(), 1);
+}
+
+/// The first attempt postpones the request for longer than ids are remembered.
+#[tokio::test(start_paused = true)]
+async fn a_request_is_one_event_however_long_its_caller_waits() {
+    let node = TestNode::start(|| Tickets).await;
+    let publisher = node.publisher();
+    let Err(AskError::Timeout { id, offset, .. }) = draw(publisher, Script::Later, "a").await
+    else {
+        panic!("the request is postponed");
+    };
+    let wait = |id| publisher.wait_for_reply::<Drawn>("tickets", id, offset, 1.hours());
+    let repeat = async {
+        sleep(DUPLICATE_WINDOW).await;
+        draw(publisher, Script::Later, "a").await
+    };
+    let (reply, repeated) = join!(wait(id.as_str()), repeat);
+    assert_eq!(reply, Ok(1));
+    assert!(matches!(repeated, Err(AskError::Timeout { offset: same, .. }) if same == offset));
+    assert!(matches!(wait("b").await, Err(AskError::Unavailable { .. })));
+    assert_eq!(node.published::<Drawn>().await.len(), 1);
+}
+
+/// Asks with a publisher that does not come from its context.
+struct Impatient(Arc<OnceLock<Publisher>>);
+
+impl Service for Impatient {
+    const GROUP: &'static str = "tickets";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::drawn)
+    }
+}
+
+impl Impatient {
+    async fn drawn(&mut self, _: Drawn, _: &mut Cx) -> Handled {
+        draw(self.0.get().unwrap(), Script::Reply, "inner").await.map(drop).map_err(Failure::fatal)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_cannot_ask_with_any_publisher() {
+    let publisher = Arc::new(OnceLock::new());
+    let for_workers = Arc::clone(&publisher);
+    let node = TestNode::start(move || Impatient(Arc::clone(&for_workers))).await;
+    let asked = draw(publisher.get_or_init(|| node.publisher().clone()), Script::Reply, "a").await;
+    assert!(
+        asked.as_ref().is_err_and(|it| it.to_string().contains("a handler cannot ask")),
+        "{asked:?}"
+    );
 }
 
 /// Another group handles the same events, and replies too.

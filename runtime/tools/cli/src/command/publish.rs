@@ -5,7 +5,6 @@
 //! are stored, and the error names them.
 
 mod chunks;
-mod reply;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -16,7 +15,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tidings::api::routes::Publish;
-use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Request, Text};
+use tidings::api::{EventBody, EventResult, PublishQuery, PublishedInfo, Text};
 use tidings_client::{ClientError, NDJSON, NodeClient, Problem};
 use tidings_command::context::Context;
 use tidings_command::error::CliError;
@@ -25,6 +24,7 @@ use tidings_command::progress;
 use tidings_types::offset::EventPosition;
 
 use crate::command::publish::chunks::{Chunk, Chunks, open, unreadable, without_line};
+use crate::command::reply;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -74,13 +74,16 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 }
 
 async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Result<(), CliError> {
+    let data = content(args.data.as_deref().unwrap_or_default())?;
+    let event = outgoing(&args, &data);
     if let Some(group) = &args.reply_from {
-        let published = client.call(outgoing(&args, &reply::query(context, group)?)?).await?;
+        let published = client.ask(group, &args.topic, &event).await?;
         warn(context, &published.warnings);
         return reply::show(context, group, &published);
     }
-    let (request, began) = (outgoing(&args, &PublishQuery::default())?, Instant::now());
-    let published = client.call(request).await?;
+    let began = Instant::now();
+    let published =
+        client.call(Publish::request(&args.topic, &PublishQuery::default(), &event)).await?;
     let ms = began.elapsed().as_secs_f64() * 1e3;
     let (topic, id) = (&published.topic, published.id.as_deref().unwrap_or_default());
     let EventResult { partition, offset, deliver_at, is_duplicate } = &published.result;
@@ -111,13 +114,11 @@ fn warn<'a>(context: &Context, warnings: impl IntoIterator<Item = &'a String>) {
     warnings.into_iter().for_each(|warning| context.output.hint(&format!("warning: {warning}")));
 }
 
-fn outgoing(args: &Args, query: &PublishQuery) -> Result<Request<PublishedInfo>, CliError> {
-    let data = content(args.data.as_deref().unwrap_or_default())?;
+fn outgoing<'a>(args: &'a Args, data: &'a RawValue) -> EventBody<'a> {
     let words = [&args.kind, &args.key, &args.id, &args.deliver_at];
     let [kind, key, id, deliver_at] = words.map(|word| Some(Text(word.as_ref()?.into())));
-    let (kind, data) = (kind.unwrap_or_default(), Some(&*data));
-    let event = EventBody { kind, key, id, deliver_at, data, ..EventBody::default() };
-    Ok(Publish::request(&args.topic, query, &event))
+    let kind = kind.unwrap_or_default();
+    EventBody { kind, key, id, deliver_at, data: Some(data), ..EventBody::default() }
 }
 
 /// The payload as given, or standard input for `-`. Checks that it is JSON.
@@ -285,10 +286,8 @@ mod tests {
                 file: None,
             };
             let expected = format!(r#"{{"type":"a.v1","key":"k\"","data":{data}}}"#);
-            assert_eq!(
-                outgoing(&args, &PublishQuery::default()).unwrap().body.unwrap().1,
-                expected
-            );
+            let data = content(data).unwrap();
+            assert_eq!(serde_json::to_string(&outgoing(&args, &data)).unwrap(), expected);
         }
     }
 

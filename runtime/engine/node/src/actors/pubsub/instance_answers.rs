@@ -55,7 +55,7 @@ pub(crate) fn answer(
         Question::Wait(wait) if !permissions.may_use(&wait.topic) => json!(WaitEnd::NotSubscribed),
         Question::Wait(mut wait) => {
             // An instance gets only its own answers, whichever caller it names.
-            if let Goal::Answered(_, caller) = &mut wait.goal {
+            if let Goal::Answered { caller, .. } = &mut wait.goal {
                 *caller = Some(state.instance(instance)?.credential.clone()?);
             }
             return Some(Answer::Later(wait));

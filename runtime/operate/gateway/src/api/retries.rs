@@ -1,0 +1,94 @@
+//! A publish that repeats an attempt with an unknown outcome.
+//!
+//! Such a retry is safe only while the cluster remembers the ids of the first attempt. A long outage or a flood of ids
+//! can end that, and only the client knows how old its first attempt is. So the client sends that age in a header.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use tidings_api::PublishedInfo;
+use tidings_core::error::PublishError;
+use tidings_node::handle::NodeHandle;
+use tidings_types::id::TopicId;
+use tidings_types::name::GroupName;
+
+use crate::error_codes;
+use crate::problem::Problem;
+
+/// The milliseconds since the client sent the first attempt whose outcome it does not know.
+const RETRY_AGE: &str = "tidings-retry-age-ms";
+
+const MAY_BE_STORED_TWICE: &str = "events of a retry may be stored twice, because the cluster has forgotten the ids \
+                                   of their first attempt meanwhile";
+
+/// A retry whose events may be stored already.
+pub(super) struct Retry {
+    topic: TopicId,
+    /// The group of a request.
+    asked: Option<GroupName>,
+    /// The age of the first attempt at `received_at`.
+    age: Duration,
+    received_at: Duration,
+}
+
+impl Retry {
+    /// `None` unless the headers say that the publish is a retry.
+    pub(super) fn of(
+        node: &NodeHandle,
+        headers: &HeaderMap,
+        topic: TopicId,
+    ) -> Result<Option<Self>, Problem> {
+        let Some(value) = headers.get(RETRY_AGE) else { return Ok(None) };
+        let Some(age_ms) = value.to_str().ok().and_then(|text| text.parse().ok()) else {
+            let detail = format!("the header {RETRY_AGE} must be a whole number of milliseconds");
+            return Err(Problem::new(error_codes::BAD_QUERY, detail));
+        };
+        let age = Duration::from_millis(age_ms);
+        Ok(Some(Self { topic, asked: None, age, received_at: node.now() }))
+    }
+
+    /// Refuses the retry unless the cluster would recognize its first attempt. `asked` is the group of a request.
+    pub(super) async fn admit(
+        &mut self,
+        node: &NodeHandle,
+        asked: Option<&GroupName>,
+    ) -> Result<(), Problem> {
+        self.asked = asked.cloned();
+        node.catch_up().await.map_err(|_| PublishError::Unavailable)?;
+        let window = self.window(node).await.ok_or(PublishError::Unavailable)?;
+        let age = self.age(node);
+        if age < window {
+            return Ok(());
+        }
+        let detail = format!(
+            "the first attempt was sent {age:.1?} ago, and the topic remembers ids only for {window:.1?}"
+        );
+        Err(Problem::new(error_codes::IDS_FORGOTTEN, detail))
+    }
+
+    /// Adds a warning if other publishers have displaced the ids between [`Retry::admit`] and the commit.
+    pub(super) async fn warn_if_forgotten(&self, node: &NodeHandle, published: &mut PublishedInfo) {
+        let is_recognized = match published.events.as_slice() {
+            [] => published.result.is_duplicate,
+            events => events.iter().all(|event| event.is_duplicate),
+        };
+        if !is_recognized && self.window(node).await.is_some_and(|window| self.age(node) >= window)
+        {
+            published.warnings.push(MAY_BE_STORED_TWICE.to_owned());
+        }
+    }
+
+    fn age(&self, node: &NodeHandle) -> Duration {
+        self.age + node.now().saturating_sub(self.received_at)
+    }
+
+    /// `None` if the node has stopped.
+    async fn window(&self, node: &NodeHandle) -> Option<Duration> {
+        let topic = self.topic;
+        let asked = self.asked.clone();
+        let now_ms = node.cluster_ms();
+        node.read_state(move |state| state.duplicate_window(topic, asked.as_ref(), now_ms))
+            .await
+            .ok()
+    }
+}

@@ -1,0 +1,66 @@
+//! `tidings reply`: waits for the reply to a stored request. `tidings publish --reply-from` prints its result in the same way.
+
+use tidings::api::{EventRef, PublishedInfo, RequestOutcome};
+use tidings_client::StoredRequest;
+use tidings_command::context::Context;
+use tidings_command::error::CliError;
+use tidings_command::output::shell_quote;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Position of the request, such as orders@41
+    #[arg(value_name = "TOPIC@OFFSET")]
+    event: EventRef,
+    /// Id of the request
+    #[arg(long)]
+    id: String,
+    /// The group that was asked
+    #[arg(long, value_name = "GROUP")]
+    from: String,
+}
+
+pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
+    let Args { event: EventRef { topic, offset, .. }, id, from } = args;
+    let request = StoredRequest { group: from, topic, offset, id };
+    let answer = context.client()?.wait_for_reply(&request).await?;
+    show(context, &request.group, &answer)
+}
+
+/// Prints the reply, or says what has become of the event.
+pub(super) fn show(
+    context: &Context,
+    group: &str,
+    published: &PublishedInfo,
+) -> Result<(), CliError> {
+    if let Some(reply) = &published.reply {
+        return context.output.one(published, |_| reply.get().to_owned());
+    }
+    let id = shell_quote(published.id.as_deref().unwrap_or_default());
+    let error = published.error.as_deref().unwrap_or_default();
+    let inspect = format!("`tidings event {id}` shows how it was handled");
+    let (exit, why, help) = match published.outcome {
+        Some(RequestOutcome::Pending) => {
+            let event =
+                EventRef::new(&published.topic, 0, published.result.offset.unwrap_or_default());
+            let help = format!("`tidings reply {event} --id {id} --from {group}` waits again");
+            match error {
+                "" => (4, format!("{group} has not answered yet"), help),
+                _ => (4, format!("the wait for its reply has failed: {error}"), help),
+            }
+        }
+        Some(RequestOutcome::NoReply) => {
+            (1, format!("{group} has settled it without a reply"), inspect)
+        }
+        Some(RequestOutcome::DeadLetter) => {
+            (1, format!("{group} has given it up: {error}"), inspect)
+        }
+        _ if error.is_empty() => (1, "its reply is unavailable".to_owned(), inspect),
+        _ => (1, error.to_owned(), inspect),
+    };
+    Err(CliError::Node {
+        exit,
+        code: "T0640",
+        what: format!("the event is stored, but {why}"),
+        help,
+    })
+}
