@@ -142,6 +142,26 @@ fn a_restored_cluster_reads_the_messages_that_came_after_its_backup() {
     }
 }
 
+/// All messages have the same key, and the broker keeps them.
+#[test]
+#[ignore = "broker"]
+fn a_restored_cluster_does_not_read_the_messages_of_an_erased_key_again() {
+    let mut reader = Reader::new(Kind::chosen_with_log(), "in");
+    reader.node.back_up();
+    reader.put(5..10);
+    reader.assert_read(0..10);
+    let key = reader.node.events("marks")[0]["key"].take();
+    reader.node.command("erase --key").arg(key.as_str().unwrap()).text();
+    reader.put(10..12);
+    reader.assert_read(10..12);
+    reader.node.command("backup export").arg(reader.node.folder.join("backups")).text();
+    reader.node.stop();
+    reader.node.restore_backup();
+    reader.start();
+    reader.assert_read(10..12);
+    reader.assert_no_loss();
+}
+
 /// Replaces the five messages of the stream or topic by `n_new` messages, between two actions.
 fn assert_follows_new_stream(n_new: u64, before: fn(&mut Reader), after: fn(&mut Reader)) {
     for bridge in BRIDGES {

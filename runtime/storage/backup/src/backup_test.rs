@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_log::{
     ArchiveFile, Disk, Identity, LogOptions, MemoryDisk, OpenError, OpenedLog, ReadError, Writer,
+    small_file,
 };
 use tidings_replica::{
     CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
@@ -28,8 +29,8 @@ use tidings_types::retention::{Retention, TopicRetention};
 use tidings_types::seam::{Rng, SplitMix};
 
 use crate::{
-    BackupDirectory, BackupError, BackupOptions, Created, Exported, NewNode, Retracted, Source,
-    Survivor, add_export, create, restore,
+    BackupDirectory, BackupError, BackupOptions, Created, EXPORTS, Exported, NewNode, Retracted,
+    Source, Survivor, add_export, create, restore,
 };
 
 const TOPIC: TopicId = TopicId::new(1);
@@ -652,4 +653,20 @@ fn a_recovery_applies_the_erasures_that_its_survivor_has_missed() {
     node.export(&exports, 2_000);
     survivor.recover(&[directory(&exports)], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!(Node::open(&disk).unwrap().content(), (node.content().0, WriteBatch::default()));
+}
+
+#[test]
+fn exports_leave_with_the_backups_that_they_follow_unless_they_are_damaged() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    node.backup(&backups, KEEP_ONE).unwrap();
+    let bytes = node.replica.state().retractions(node.cluster.to_string(), 2_000).encode();
+    backups.make_dir(EXPORTS).unwrap();
+    for (name, bytes) in [("cut.export", &bytes[1..]), ("whole.export", &bytes[..])] {
+        small_file::replace(&backups, EXPORTS, name, &[bytes]).unwrap();
+    }
+    let exports = directory(&backups).exports().unwrap();
+    assert_eq!(exports.iter().map(|it| it.content.is_ok()).collect::<Vec<_>>(), [false, true]);
+    node.publish("c", 1);
+    node.backup(&backups, KEEP_ONE).unwrap();
+    assert_eq!(backups.list(EXPORTS).unwrap(), ["cut.export"]);
 }
