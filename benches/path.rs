@@ -368,8 +368,13 @@ impl Replicated {
         let range = |n: u32| AckRange { start: Offset::new(first + u64::from(n * len)), len };
         [1, 0].map(|odd| {
             let ranges = (0..n_ranges).map(|n| range(2 * n + odd)).collect();
-            let acks =
-                Acks { group: self.group, topic: TOPIC, ranges, failed_attempts: Vec::new() };
+            let acks = Acks {
+                group: self.group,
+                topic: TOPIC,
+                ranges,
+                failed_attempts: Vec::new(),
+                are_gaps: false,
+            };
             entry(SectionKind::Acks, &acks.encode())
         })
     }

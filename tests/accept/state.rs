@@ -206,7 +206,7 @@ fn seeks_need_a_decision(cluster: &Cluster) {
     assert_prints(cluster, "state get carts .", r#"{"items":2}"#);
     assert_prints(cluster, "state get carts u1", r#"{"items":1}"#);
     cluster.printed("topic set items --age 1s");
-    cluster.wait_for_text(&format!("{reset} --dry-run"), "retention has deleted 11 earlier events");
+    cluster.wait_for_text(&format!("{reset} --dry-run"), "has removed 11 events");
 }
 
 fn removal_needs_a_decision(cluster: &Cluster) {

@@ -183,7 +183,7 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         next: NextAttempt::At(9_000),
         message,
     }];
-    let acks = Acks { group, topic, ranges, failed_attempts };
+    let acks = Acks { group, topic, ranges, failed_attempts, are_gaps: false };
     let emitted = RecordsBuilder::with_capacity(0);
     let emitted = emitted.finish(TopicId::new(2), ProducerId::NONE, Sequence::new(0));
     let offset = Offset::new(4);

@@ -50,6 +50,8 @@ counts! {
     failures,
     /// Attempts on slow keys.
     slow_attempts,
+    /// Events for which a process was reserved after their second crash.
+    isolations,
     /// Attempts on hanging keys.
     hanging_attempts,
     /// Attempts on keys that always fail.

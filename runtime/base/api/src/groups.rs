@@ -152,6 +152,10 @@ pub struct NodeWorkersInfo {
     /// more events.
     #[serde(default)]
     pub undecodable: Vec<UndecodableInfo>,
+    /// For how long a broadcast service has been catching up. Meanwhile, the other services of its process take no
+    /// events. Absent if it has caught up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catching_up_ms: Option<u64>,
 }
 
 /// A handler that blocks its thread, so that no timeout can stop it.
@@ -201,6 +205,9 @@ pub struct SubscriptionInfo {
     pub lag: u64,
     /// Failed events with another attempt to come.
     pub retrying: u64,
+    /// Events that retention, compaction or an erasure had removed before the group reached them.
+    #[serde(default)]
+    pub missing: u64,
 }
 
 /// Result of a seek: a group's new position on a topic and the effects of the move.
@@ -216,6 +223,8 @@ pub struct SeekInfo {
     pub redelivers: u64,
     /// Unsettled events that are skipped.
     pub skips: u64,
+    /// Events from `to` on that are not delivered, because they were compacted or erased.
+    pub missing: u64,
     /// Dead letters that are discarded, because their events are redelivered.
     pub discards_dead_letters: u64,
     /// Only computed; nothing was changed.

@@ -97,7 +97,8 @@ pub struct LeaseInfo<E = Box<RawValue>> {
     pub group: String,
     /// The wall time of the cluster, in milliseconds since 1970.
     pub now_ms: u64,
-    /// Whether a broadcast service still has events from before its start.
+    /// Whether a broadcast service still has events from before its start, or from a time in which its client was
+    /// away. Meanwhile the client should not ask for the events of its other services.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_catching_up: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -256,6 +257,9 @@ pub enum OutcomeKind {
     Unavailable,
     /// The event was not started, and loses no attempt.
     Release,
+    /// The handler goes on after its timeout. The event stays open until another outcome follows, so that its retry
+    /// cannot run at the same time. Meanwhile the client gets a further run. It needs `plan.workers`.
+    Overdue,
 }
 
 /// A new event, which also names its topic. Its `id` is by default a UUID that derives from the handled event. An

@@ -64,6 +64,10 @@ pub struct HandlerRequest {
     /// Whether the handler takes several events in one call. It needs `workers`.
     #[serde(default, deserialize_with = "null_as_default")]
     pub batch: bool,
+    /// How long the handler may keep its client from sending heartbeats, as native code does that holds Python's GIL.
+    /// For this time from the grant of its event, no lease of a silent client expires. It needs `workers`.
+    #[cfg_attr(feature = "openapi", schema(maximum = 86400000))]
+    pub stall_ms: Option<u64>,
 }
 
 /// A cron schedule of a service. Its ticks have the type `tidings.tick.NAME.v1`, and the data `name`, `due` and `due_ms`.

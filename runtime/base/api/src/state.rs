@@ -123,7 +123,7 @@ pub struct ResetTopicInfo {
     pub topic: String,
     /// Retained events, all of which are delivered.
     pub delivers: u64,
-    /// Events that retention has deleted. The new state lacks their effects.
+    /// Events that retention, compaction or an erasure has removed. The new state lacks their effects.
     pub missing: u64,
 }
 

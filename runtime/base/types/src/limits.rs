@@ -249,6 +249,11 @@ pub const EVENT_CRASHES_MAX: u32 = 3;
 /// An event that is delivered alone does not hold back other possible poison events for longer than
 /// this.
 pub const POISON_EVENT_ALONE_MAX: Duration = Duration::from_secs(60);
+/// How long a process takes no events so that the handlers in it can end, before an event is isolated there.
+pub const ISOLATION_WAIT_MAX: Duration = Duration::from_secs(10);
+/// How long a process must be idle before an isolated event starts. Work that a handler has left behind, such as a
+/// promise that nobody awaits, can still crash the process in this time.
+pub const ISOLATION_QUIET: Duration = Duration::from_secs(1);
 /// How long possible poison events wait for a member of their group to come back. Kubernetes waits
 /// 10 s, 20 s and 40 s before it restarts a container that keeps crashing.
 pub const POISON_EVENT_RESTART_WAIT: Duration = Duration::from_secs(60);
@@ -498,5 +503,7 @@ pub const RESTART_DELAY_MIN: Duration = Duration::from_millis(100);
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A service hangs if it can run nothing, and its handlers block their threads this long beyond their timeouts.
 pub const SERVICE_HANGS_AFTER: Duration = Duration::from_secs(60);
+/// The events that a hanging process reports as the cause.
+pub const HUNG_EVENTS_MAX: usize = 64;
 /// Interval of the replica's Raft ticks.
 pub const TICK: Duration = Duration::from_millis(50);

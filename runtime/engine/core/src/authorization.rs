@@ -22,7 +22,9 @@ use tidings_types::id::{GroupId, Incarnation, NodeId, ProducerId, TopicId};
 use tidings_types::layout::acks::{FailureClass, cut_message};
 use tidings_types::layout::command::{Command, DeclaredTypes, GroupStart};
 use tidings_types::layout::records::Records;
-use tidings_types::limits::{CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, RETRY_DELAY_MAX};
+use tidings_types::limits::{
+    CREDENTIAL_INSTANCES_MAX, GROUP_SCHEDULES_MAX, HUNG_EVENTS_MAX, RETRY_DELAY_MAX,
+};
 use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName, service_of};
 use tidings_types::schema::SchemaOwner;
 
@@ -195,6 +197,15 @@ impl<'a> Principal<'a> {
             &Command::JoinGroup { group, node, incarnation }
             | &Command::RejoinGroup { group, node, incarnation, .. } => {
                 check_own((node, incarnation)).and_then(|()| self.check_membership(group))
+            }
+            // An instance names the events that have made it hang. It could as well crash with them.
+            Command::ReportCrash { events } if (1..=HUNG_EVENTS_MAX).contains(&events.len()) => {
+                events.iter().try_for_each(|event| {
+                    if self.state.has_joined(event.group, self.process.0) != Some(true) {
+                        return Err(Forbidden::Command.into());
+                    }
+                    self.check_membership(event.group)
+                })
             }
             &Command::LeaveGroup { node, incarnation, .. }
             | &Command::CloseInstance { instance: node, incarnation } => {

@@ -51,6 +51,7 @@ mod group;
 mod group_members;
 mod handler_speed;
 mod in_flight;
+mod isolation;
 mod key_commits;
 mod key_table;
 mod log_scan;
@@ -65,6 +66,7 @@ mod pending_proposals;
 mod poison_turns;
 #[cfg(test)]
 mod promises_test;
+mod reservations;
 mod resume;
 mod scheduler;
 mod state_room;
@@ -93,6 +95,7 @@ use crate::dispatcher::budget::Budget;
 use crate::dispatcher::group::GroupDispatcher;
 use crate::dispatcher::pending_proposals::PendingProposals;
 use crate::dispatcher::poison_turns::PoisonTurns;
+use crate::dispatcher::reservations::ReservedProcesses;
 use crate::dispatcher::step::{BatchIds, Sessions, StepContext};
 use crate::dispatcher::tracked_events::Stage;
 use crate::held_keys::HeldKeys;
@@ -116,6 +119,7 @@ pub struct Dispatcher {
     proposals: PendingProposals,
     batch_ids: BatchIds,
     poison_turns: PoisonTurns,
+    reserved: ReservedProcesses,
     held_keys: HeldKeys,
     /// The nodes that were removed from the cluster, and so will never restart.
     removed_nodes: Vec<NodeId>,
@@ -173,6 +177,7 @@ impl Dispatcher {
             proposals: PendingProposals::new(first),
             batch_ids: BatchIds::new(first),
             poison_turns: PoisonTurns::default(),
+            reserved: ReservedProcesses::default(),
             held_keys: HeldKeys::default(),
             removed_nodes: Vec::new(),
             pools: Budget { payload_bytes: PAYLOAD_BYTES_DEFAULT, n_events: TRACKED_POOL_EVENTS },
@@ -238,6 +243,7 @@ impl Dispatcher {
         self.sessions.clear();
         self.proposals.clear();
         self.poison_turns = PoisonTurns::default();
+        self.reserved = ReservedProcesses::default();
         self.held_keys = HeldKeys::default();
         self.used = Budget::default();
         self.dirty.clear();
@@ -499,6 +505,7 @@ impl Dispatcher {
             self.outbox.replies.extend(callers.map(|token| (token, Err(CommandFailure::Unknown))));
         }
         self.poison_turns.release(group);
+        self.reserved.release(group);
     }
 
     /// Possible poison events of other groups may have waited for their turn.
@@ -558,6 +565,7 @@ impl Dispatcher {
             | Effect::Checkpoint
             | Effect::Lost { .. }
             | Effect::Missed { .. }
+            | Effect::MissedCompacted { .. }
             | Effect::RetentionChanged
             | Effect::SchemasChanged
             | Effect::ShareExceeded(..)
@@ -597,6 +605,7 @@ impl Dispatcher {
             batch_ids,
             sessions,
             poison_turns,
+            reserved,
             removed_nodes,
             outbox,
             ..
@@ -615,6 +624,7 @@ impl Dispatcher {
             sessions,
             budget,
             poison_turns,
+            reserved,
             removed_nodes,
             out: outbox,
         };
@@ -634,10 +644,27 @@ impl Dispatcher {
                 self.mark_dirty(group);
             }
         }
-        self.advance_dirty();
-        while self.poison_turns.take_has_freed() {
-            self.wake_poison_events();
+        loop {
             self.advance_dirty();
+            if self.poison_turns.take_has_freed() {
+                self.wake_poison_events();
+            }
+            self.wake_for_isolations();
+            if self.dirty.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// A group waits until its reserved process is idle, and all other groups wait until that process is free.
+    fn wake_for_isolations(&mut self) {
+        let is_idle = |process| !self.groups.values().any(|group| group.has_events_at(process));
+        let mut woken = self.reserved.note_idle(is_idle, self.now.cluster_ms);
+        if self.reserved.take_has_freed() {
+            woken.extend(self.groups.keys());
+        }
+        for group in woken {
+            self.mark_dirty(group);
         }
     }
 

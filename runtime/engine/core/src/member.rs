@@ -56,6 +56,10 @@ pub enum Input {
     ServiceDraining { group: GroupId },
     /// The process is stopping. All its services drain, including services that start later.
     Drain,
+    /// The handlers of a service may use the read models of this process. Comes before its workers are up.
+    UsesReadModels { group: GroupId },
+    /// While a read model is behind, the services that may use it take no events, and return their unstarted events.
+    ReadModels { are_behind: bool },
     /// A worker is ready for batches. A restarted worker counts as a new worker. Comes after the
     /// reply to [`JoinGroup`](crate::Input::JoinGroup).
     WorkerUp { group: GroupId, worker: WorkerId },
@@ -80,6 +84,7 @@ pub(crate) struct Member {
     /// Bytes of deliveries whose arrival was not reported in this session.
     received_bytes: usize,
     is_draining: bool,
+    are_read_models_behind: bool,
     newest_batch: BatchId,
     /// When the newest ping with a reply was sent.
     lease_start: Option<Duration>,
@@ -100,11 +105,17 @@ struct Service {
     batches: BTreeMap<BatchId, HeldBatch>,
     /// The workers whose batches no longer count.
     void_workers: BTreeSet<WorkerId>,
+    uses_read_models: bool,
+    /// It waits for the read models of this process. The leader is told that it has no workers.
+    is_on_hold: bool,
 }
 
 impl Service {
     /// The workers that the leader can use.
     fn n_workers(&self) -> u32 {
+        if self.is_on_hold {
+            return 0;
+        }
         self.pool.n_workers().saturating_sub(self.void_workers.len()) as u32
     }
 }
@@ -122,6 +133,7 @@ impl Member {
             timers: VecDeque::new(),
             received_bytes: 0,
             is_draining: false,
+            are_read_models_behind: false,
             newest_batch: BatchId::new(0),
             lease_start: None,
             next_ping_at: Duration::ZERO,
@@ -211,6 +223,16 @@ impl Member {
                     self.drain(now, group, out);
                 }
             }
+            Input::UsesReadModels { group } => {
+                self.groups.entry(group).or_default().uses_read_models = true;
+                self.update_hold(now, group, out);
+            }
+            Input::ReadModels { are_behind } => {
+                self.are_read_models_behind = are_behind;
+                for group in self.groups.keys().copied().collect::<Vec<_>>() {
+                    self.update_hold(now, group, out);
+                }
+            }
             Input::WorkerUp { group, worker } => {
                 out.push(Output::WorkerReady { group, worker });
                 self.remove_worker(now, (group, worker), out);
@@ -235,6 +257,20 @@ impl Member {
         }
         self.recall_all(now, group, out);
         self.ping_soon(now);
+    }
+
+    fn update_hold<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
+        let Some(service) = self.groups.get_mut(&group) else { return };
+        let is_on_hold = service.uses_read_models && self.are_read_models_behind;
+        if service.is_on_hold == is_on_hold {
+            return;
+        }
+        service.is_on_hold = is_on_hold;
+        // The leader must learn of the hold first, or it would deliver the returned events again.
+        self.send_workers(group);
+        if is_on_hold {
+            self.recall_all(now, group, out);
+        }
     }
 
     fn send_workers(&mut self, group: GroupId) {
@@ -471,7 +507,7 @@ impl Member {
         let service = self.groups.entry(group).or_default();
         service.batches.insert(batch, HeldBatch::new(&deliveries, redriven));
         service.pool.push(batch, deliveries);
-        if service.drains_since.is_some() {
+        if service.drains_since.is_some() || service.is_on_hold {
             return self.recall(now, (group, batch), Recall::Always, out);
         }
         self.start_batches(now, group, out);
@@ -483,7 +519,7 @@ impl Member {
     /// Gives waiting batches to idle workers.
     fn start_batches<R>(&mut self, now: Duration, group: GroupId, out: &mut Vec<Output<R>>) {
         while let Some((worker, batch, deliveries)) =
-            self.groups.get_mut(&group).and_then(|service| service.pool.assign())
+            self.groups.get_mut(&group).filter(|it| !it.is_on_hold).and_then(|it| it.pool.assign())
         {
             let held = self.held(group, batch).expect("a batch in the queue is held");
             (held.worker, held.return_at) = (Some(worker), None);

@@ -113,6 +113,8 @@ pub enum Note {
 pub enum Notice {
     /// The outcomes of a worker's report, with the events that its handlers emitted.
     Outcomes { group: GroupId, member: NodeId, worker: WorkerId, outcomes: Vec<Outcome> },
+    /// A process takes no other events until this event, which was running in two crashes, has run there alone.
+    Isolating { group: GroupId, member: NodeId, topic: TopicId, offset: Offset },
     /// Delivery to a group is paused, completely or in part.
     Paused { group: GroupId, reason: PauseReason },
     /// The cause of a pause is gone.

@@ -1,6 +1,7 @@
 //! The tasks that run beside the actors: they watch for blocked threads, poison events and damage, and send heartbeats.
 
 pub(crate) mod blocked_handlers;
+pub(crate) mod catch_up;
 pub(crate) mod heartbeat;
 pub(crate) mod scrub;
 pub(crate) mod watchdog;
@@ -11,10 +12,10 @@ use std::time::Duration;
 use ractor::ActorStatus;
 use tidings_core::Input;
 use tidings_types::id::{GroupId, NodeId};
-use tidings_types::layout::command::PoisonEvent;
+use tidings_types::layout::command::{Command, PoisonEvent};
 use tidings_types::layout::records::Event;
 use tidings_types::name::GroupName;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::error::CommandError;
@@ -27,6 +28,8 @@ use crate::shared::blocked_services::GracePeriod;
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that needs longer to name its groups cannot be relied on to serve them.
 const SERVED_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a process that hangs waits for the log to take its report.
+const HANG_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of possible poison events that are logged after a process has crashed.
 const POISON_EVENTS_LOGGED_MAX: usize = 100;
 /// How often reads that have failed are repeated.
@@ -58,6 +61,31 @@ pub(crate) async fn leave_while_blocked(node: NodeHandle) {
             commands.tell(Input::HandlersBlocked(id));
             graces.entry(name.clone()).or_default().left();
             left.insert(name, id);
+        }
+    }
+}
+
+/// Counts a hang as a crash for the events that block the threads, and then ends an instance. A node still stores
+/// events, so it leaves that decision to its liveness probe. Ends with the process.
+///
+/// No other report would name these events: the process has usually left their group, and a node that gets SIGTERM
+/// blames no event.
+pub(crate) async fn report_hangs(process: NodeHandle) {
+    let NodeHandle { shared, commands, .. } = &process;
+    let mut is_reported = false;
+    while commands.pubsub.get_status() < ActorStatus::Stopping {
+        sleep(BLOCKED_CHECK_INTERVAL).await;
+        let blockage = shared.lock_blockage().clone();
+        let Some(hang) = blockage.hang() else {
+            is_reported = false;
+            continue;
+        };
+        if !is_reported {
+            let report = commands.run(Command::ReportCrash { events: blockage.hung_events() });
+            is_reported = matches!(timeout(HANG_REPORT_TIMEOUT, report).await, Ok(Ok(_)));
+        }
+        if shared.is_instance() {
+            return shared.fail(hang);
         }
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod backlogs;
 pub(crate) mod blocked_services;
 pub mod bridge_status;
+pub(crate) mod client_stall;
 pub(crate) mod credentials;
 pub(crate) mod decode_failures;
 pub(crate) mod group_table;
@@ -10,6 +11,7 @@ pub(crate) mod keyed_semaphore;
 pub(crate) mod known_readers;
 pub(crate) mod member_lease;
 pub(crate) mod pool_sizes;
+pub(crate) mod read_models;
 pub(crate) mod running_backups;
 pub(crate) mod running_file;
 pub(crate) mod schema_table;
@@ -57,6 +59,7 @@ use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
 use crate::shared::known_readers::KnownReaders;
 use crate::shared::member_lease::MemberLease;
+use crate::shared::read_models::ReadModels;
 use crate::shared::running_backups::RunningBackups;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
@@ -163,6 +166,7 @@ pub(crate) struct Shared {
     pub(crate) is_draining: AtomicBool,
     /// All events of its services are settled, and it has handed over.
     pub(crate) is_drained: AtomicBool,
+    pub(crate) read_models: ReadModels,
     /// The result of the last check for blocked handlers.
     pub(crate) blockage: Mutex<Blockage>,
     /// The first failure that must end the process.

@@ -337,6 +337,7 @@ impl Admin {
             end: shown(subscription.end),
             lag: subscription.lag,
             retrying: subscription.n_failed as u64,
+            missing: subscription.n_missing,
         }
     }
 

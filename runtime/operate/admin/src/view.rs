@@ -266,6 +266,7 @@ impl ClusterView {
                 running: if is_up { service.running } else { 0 },
                 busy: self.busy(&info.name, name),
                 blocked_by: service.blocked_by.clone().filter(|_| is_up),
+                catching_up_ms: service.catching_up_ms.filter(|_| is_up),
                 undecodable: if is_up { service.undecodable.clone() } else { Vec::new() },
             }
         });

@@ -34,7 +34,7 @@ use crate::caller::Caller;
 use crate::error_codes;
 use crate::limits::{
     BACK_OFF_MS, BATCH_WAIT_MS, LEASE_EVENTS, LEASE_MS, LEASE_MS_DEFAULT, LEASE_WAIT_MS,
-    LEASE_WAIT_MS_DEFAULT,
+    LEASE_WAIT_MS_DEFAULT, STALL_MS,
 };
 use crate::params::group;
 use crate::problem::Problem;
@@ -192,7 +192,13 @@ fn handlers(body: &LeaseRequest, options: &PlanRequest) -> Result<Vec<PlannedHan
         }
         return options.handlers.iter().map(|it| handler(it, policy)).collect();
     }
-    let of = |topics, types| PlannedHandler { topics, types, policy, is_batched: false };
+    let of = |topics, types| PlannedHandler {
+        topics,
+        types,
+        policy,
+        is_batched: false,
+        stall: Duration::ZERO,
+    };
     let timers = options.state_version.map(|_| of(BTreeSet::new(), [TIMER_TYPE.to_owned()].into()));
     Ok([of(patterns(&body.topics)?, body.types.clone())].into_iter().chain(timers).collect())
 }
@@ -219,7 +225,9 @@ fn handler(body: &HandlerRequest, default: HandlerPolicy) -> Result<PlannedHandl
         Some(schedule) => ([TopicPattern::ticks()].into(), [tick_type(&schedule.name)].into()),
         None => (patterns(&body.topic)?, body.kind.iter().cloned().collect()),
     };
-    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch })
+    let stall_ms = within("stall_ms", body.stall_ms.unwrap_or_default(), STALL_MS)?;
+    let stall = Duration::from_millis(stall_ms);
+    Ok(PlannedHandler { topics, types, policy, is_batched: body.batch, stall })
 }
 
 fn retry(body: Option<&RetryPolicyRequest>, default: RetryPolicy) -> Result<RetryPolicy, Problem> {
@@ -286,6 +294,7 @@ fn check_names(plan: &Plan) -> Result<(), Problem> {
 fn check_options(plan: &Plan) -> Result<(), Problem> {
     let is_stateful = plan.state_version.is_some();
     let is_batched = plan.handlers.iter().any(|handler| handler.is_batched);
+    let may_stall = plan.handlers.iter().any(|handler| !handler.stall.is_zero());
     let mistakes = [
         (
             is_stateful && plan.is_broadcast,
@@ -294,6 +303,7 @@ fn check_options(plan: &Plan) -> Result<(), Problem> {
         (is_stateful && is_batched, "a stateful service cannot have a batch handler"),
         (!is_stateful && plan.handles_timers(), "a handler of timers needs plan.state_version"),
         (is_batched && plan.workers.is_none(), "a batch handler needs plan.workers"),
+        (may_stall && plan.workers.is_none(), "stall_ms needs plan.workers"),
     ];
     check_mistakes(&mistakes)
 }

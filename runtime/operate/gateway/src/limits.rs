@@ -83,6 +83,8 @@ pub const LEASE_WAIT_MS_DEFAULT: u64 = 20_000;
 pub const LEASE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 /// The default of that time.
 pub const LEASE_MS_DEFAULT: u64 = 30_000;
+/// How long a handler may keep its client from sending heartbeats.
+pub const STALL_MS: RangeInclusive<u64> = 0..=86_400_000;
 /// The delay that a consumer can ask for before a retry: a day.
 pub const RETRY_DELAY_MS: RangeInclusive<u64> = 0..=86_400_000;
 /// The emitted events of one report. They inherit headers, so they can be much larger than the request.

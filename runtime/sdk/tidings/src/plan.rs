@@ -552,6 +552,8 @@ impl<S> Plan<S> {
 
     /// Gives each process its own subscription, so that it receives every event: for read models in
     /// files. By default, processes share one subscription and each event goes to one of them.
+    ///
+    /// The other services of a process take no events until its broadcast services have caught up.
     #[must_use]
     pub const fn broadcast(mut self) -> Self {
         self.is_broadcast = true;
@@ -560,6 +562,8 @@ impl<S> Plan<S> {
 
     /// Like [`broadcast`](Self::broadcast), and starts again from the first retained event whenever
     /// the process starts: for caches in memory. Dead letters of the previous start are deleted.
+    ///
+    /// A worker that restarts gets no replay, so keep the cache outside the service value.
     #[must_use]
     pub const fn replay_on_start(mut self) -> Self {
         self.is_broadcast = true;

@@ -1,10 +1,12 @@
 //! Reads events by topic and offset: the newest from memory, older events from the log or the archive.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tidings_types::id::{ClusterId, TopicId};
+use tidings_types::limits::READ_STEP_BYTES;
 use tidings_types::offset::{Offset, Position};
 
 use crate::archive_file::{self, ReadFrom};
@@ -15,6 +17,7 @@ use crate::block::{Block, DiskSpace, TailRead};
 use crate::error::{ReadError, segment_failed};
 use crate::event_index::{EventIndex, EventLocation};
 use crate::index_file;
+use crate::key_list::KeyList;
 use crate::section_index::{SectionLocation, first_stored_since, sections_from};
 use crate::section_reader::read_blocks;
 use crate::segment::{self, Segment};
@@ -63,6 +66,53 @@ impl Reader {
         }
         drop(filter);
         blocks.into_iter().flat_map(|block| self.shared.erasures().apply(block)).collect()
+    }
+
+    /// The number of these offsets whose events were compacted or erased. Offsets that cannot be read do not count, so
+    /// that an operator can still move a group past damage. The call waits for the disk.
+    pub fn count_gaps(&self, topic: TopicId, offsets: Range<Offset>) -> u64 {
+        let mut n_gaps = 0;
+        let mut next = offsets.start;
+        while next < offsets.end {
+            let file = self.shared.events().archive.files.containing(topic, next);
+            let part = next..file.map_or(offsets.end, |file| file.end.min(offsets.end));
+            next = part.end;
+            n_gaps += match file {
+                _ if self.may_have_erased(topic, file) => self.read_gaps(topic, part),
+                Some(file) if part == (file.first..file.end) => {
+                    file.end.since(file.first).saturating_sub(file.n_events)
+                }
+                Some(file) if file.has_gaps() => self.read_gaps(topic, part),
+                _ => 0,
+            };
+        }
+        n_gaps
+    }
+
+    /// Whether an archive file, or else the log, can have erased events that are not wiped yet.
+    fn may_have_erased(&self, topic: TopicId, file: Option<ArchiveName>) -> bool {
+        if !self.shared.erasures().has_topic(topic) {
+            return false;
+        }
+        let path = file.map(|name| archive_index::path(self.cluster(), name));
+        let keys = path.and_then(|path| KeyList::read(self.disk(), &path));
+        keys.is_none_or(|keys| self.shared.erasures().concerns_keys(&keys))
+    }
+
+    fn read_gaps(&self, topic: TopicId, offsets: Range<Offset>) -> u64 {
+        let mut n_gaps = 0;
+        let mut next = offsets.start;
+        while next < offsets.end
+            && let Ok(blocks) = self.read(topic, next, READ_STEP_BYTES)
+            && let Some(last) = blocks.last()
+        {
+            for gap in blocks.iter().filter(|block| block.is_gap()) {
+                let first = gap.offset_range.first.clamp(next, offsets.end);
+                n_gaps += gap.end().clamp(next, offsets.end).since(first);
+            }
+            next = last.end();
+        }
+        n_gaps
     }
 
     /// Runs a read at `from`, and filters its result. A read that outlasts a wipe is repeated: it may have used an

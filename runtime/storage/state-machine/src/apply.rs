@@ -314,9 +314,17 @@ fn apply_acks(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
-    let Acks { group, topic, ranges, failed_attempts } = acks;
+    let Acks { group, topic, ranges, failed_attempts, are_gaps } = acks;
     let StateMachine { groups, topics, quota, ts_ms, .. } = state;
     let mut found = group_mut(groups, group).ok();
+    if are_gaps && let Some(found) = &mut found {
+        let are_first = found.count_gaps(topic, &ranges);
+        // Other groups want only the newest event of each key, and erased events must leave no trace.
+        let compacts = topics.get(topic).is_some_and(|it| it.retention.compacts);
+        if are_first && compacts && found.state.is_some() {
+            effects.push(Effect::MissedCompacted { group, topic });
+        }
+    }
     for range in ranges {
         let result = match &mut found {
             Some(found) => found.ack(topic, range, topics, quota),

@@ -41,7 +41,13 @@ fn error_texts_of_failed_attempts_are_limited() {
             message: "x".repeat(MESSAGE_BYTES_MAX),
         };
         let failed_attempts = offsets.map(failed_attempt).collect();
-        let acks = Acks { group: GROUP, topic: TOPIC, ranges: Vec::new(), failed_attempts };
+        let acks = Acks {
+            group: GROUP,
+            topic: TOPIC,
+            ranges: Vec::new(),
+            failed_attempts,
+            are_gaps: false,
+        };
         apply(state, SectionKind::Acks, &acks.encode());
     };
     let waiting = |n_bytes, attempts| {
@@ -239,7 +245,13 @@ mod slow {
         let range = |gap: u64| AckRange { start: Offset::new(200 * gap + 1), len: 199 };
         for first in (0..N_GAPS).step_by(50_000) {
             let ranges = (first..first + 50_000).map(range).collect();
-            let acks = Acks { group: GROUP, topic: TOPIC, ranges, failed_attempts: Vec::new() };
+            let acks = Acks {
+                group: GROUP,
+                topic: TOPIC,
+                ranges,
+                failed_attempts: Vec::new(),
+                are_gaps: false,
+            };
             apply(&mut state, SectionKind::Acks, &acks.encode());
         }
         let position = |state: &StateMachine| {

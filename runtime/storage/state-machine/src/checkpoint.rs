@@ -210,7 +210,7 @@ mod tests {
     #[test]
     fn encoding_never_changes_within_a_version() {
         assert_eq!(StateMachine::new().encode(), [&[15, 0][..], &[0; 331]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[2..]), 0xdd088f16373d4db4);
+        assert_eq!(xxh3_64(&sample().encode()[2..]), 0x9b197fcc987d58f3);
     }
 
     #[test]

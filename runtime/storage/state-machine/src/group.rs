@@ -22,7 +22,7 @@ use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
 use crate::overdraft::Balances;
 use crate::quota::Quota;
-use crate::subscription::Subscription;
+use crate::subscription::{MissingEvents, Subscription};
 use crate::topics::Topics;
 use crate::totals::StateTotals;
 
@@ -116,6 +116,27 @@ impl Group {
         cursor.ack(Offset::ZERO..floor);
         self.subscriptions.insert(topic, Subscription::new(cursor));
         n_skipped
+    }
+
+    /// The counts of the events that the group has missed in a topic.
+    ///
+    /// # Panics
+    /// If the group does not read the topic.
+    pub(crate) fn missing_mut(&mut self, topic: TopicId) -> &mut MissingEvents {
+        &mut self.subscriptions.get_mut(&topic).expect("the group reads the topic").missing
+    }
+
+    /// Counts the gaps that the leader is about to settle, without those that a repeated proposal has settled before.
+    /// Returns whether they are the first gaps of this subscription.
+    pub(crate) fn count_gaps(&mut self, topic: TopicId, gaps: &[AckRange]) -> bool {
+        let Some(subscription) = self.subscriptions.get_mut(&topic) else { return false };
+        let n_before = subscription.missing.n_gaps;
+        for gap in gaps {
+            let len = u64::from(gap.len);
+            let n_new = len - subscription.cursor().n_acked_in(gap.start..gap.start.plus(len));
+            subscription.missing.n_gaps = subscription.missing.n_gaps.saturating_add(n_new);
+        }
+        n_before == 0 && subscription.missing.n_gaps > 0
     }
 
     /// Stops reading a topic, and keeps the position and the dead letters. Outcomes of its events no longer count.
@@ -403,6 +424,10 @@ impl Group {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
         subscription.seek(to, quota);
+        if to == start {
+            // The group reaches each gap again.
+            subscription.missing.n_gaps = 0;
+        }
         self.dead_letters.settle(topic, to..Offset::new(u64::MAX), quota);
         self.clear_poison_events(topic, Offset::ZERO..Offset::new(u64::MAX), quota);
         self.fence();

@@ -475,6 +475,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
                 topic: TopicId::new(topic),
                 ranges: ranges.iter().map(range).collect(),
                 failed_attempts: failures.iter().map(failed_attempt).collect(),
+                are_gaps: false,
             };
             (SectionKind::Acks, acks.encode())
         }
@@ -495,7 +496,7 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             let n_settled = model.end(topic).unwrap_or(9).saturating_sub(n_left);
             let range = AckRange { start: Offset::ZERO, len: n_settled as u32 };
             let ranges = if n_settled == 0 { Vec::new() } else { vec![range] };
-            let acks = Acks { group, topic, ranges, failed_attempts: Vec::new() };
+            let acks = Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false };
             (SectionKind::Acks, acks.encode())
         }
         Op::Garbage { kind, bytes } => (kind, bytes.into()),

@@ -102,6 +102,7 @@ struct Group {
     members: BTreeMap<NodeId, Incarnation>,
     /// When the last member left.
     idle_since_ms: u64,
+    n_missing: BTreeMap<TopicId, u64>,
     epoch: u32,
     filters: EventFilters,
 }
@@ -1031,6 +1032,7 @@ impl Model {
             let range = AckRange { start: Offset::new(run[0]), len: run.len() as u32 };
             effects.push(Effect::Settled { group: id, topic, range, dead: false });
         }
+        *group.n_missing.get_mut(&topic).unwrap() += unsettled.len() as u64;
         effects.push(Effect::Lost { group: id, topic, n_events: unsettled.len() as u64 });
         self.effects.extend(effects);
     }
@@ -1073,6 +1075,7 @@ impl Model {
                 removals: Vec::new(),
                 members: BTreeMap::new(),
                 idle_since_ms: self.ts_ms,
+                n_missing: BTreeMap::new(),
                 epoch: 1,
                 filters: EventFilters::default(),
             });
@@ -1102,6 +1105,10 @@ impl Model {
                 });
             }
             starts.entry(topic).or_insert(begin);
+            if is_new || start == GroupStart::Replay && earliest > 0 {
+                let n_missing = if start == GroupStart::Now { 0 } else { earliest };
+                self.groups[idx].n_missing.insert(topic, n_missing);
+            }
             if start == GroupStart::Replay && !is_new {
                 self.seek(GroupId::new(idx as u32 + 1), topic, Offset::new(begin)).unwrap();
                 self.effects.pop();
@@ -1298,6 +1305,7 @@ impl Model {
                 n_acked_above,
                 n_failed: subscription.failed.len(),
                 n_paused: subscription.failed.iter().filter(|it| is_paused(it)).count(),
+                n_missing: group.n_missing[&topic],
             }
         };
         GroupView {

@@ -22,6 +22,16 @@ pub(crate) struct Subscription {
     failed: ChunkedMap<FailedAttempts>,
     /// Number of failed events that wait for an operator.
     n_paused: usize,
+    pub(crate) missing: MissingEvents,
+}
+
+/// The events of a topic that were removed before a group reached them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MissingEvents {
+    /// The events that retention has deleted.
+    pub(crate) n_deleted: u64,
+    /// The events that were compacted or erased.
+    pub(crate) n_gaps: u64,
 }
 
 /// The failed attempts on one event.
@@ -40,8 +50,8 @@ impl FailedAttempts {
 
 impl Subscription {
     /// A subscription without failed attempts.
-    pub(crate) const fn new(cursor: Cursor) -> Self {
-        Self { cursor, failed: ChunkedMap::new(), n_paused: 0 }
+    pub(crate) fn new(cursor: Cursor) -> Self {
+        Self { cursor, failed: ChunkedMap::new(), n_paused: 0, missing: MissingEvents::default() }
     }
 
     pub(crate) const fn cursor(&self) -> &Cursor {
@@ -76,7 +86,7 @@ impl Subscription {
     /// attempts.
     pub(crate) fn seek(&mut self, to: Offset, quota: &mut Quota) {
         self.failed.iter().for_each(|(_, failed)| quota.release_message(&failed.message));
-        *self = Self::new(Cursor::new(to));
+        *self = Self { missing: self.missing, ..Self::new(Cursor::new(to)) };
     }
 
     /// Records a failed attempt on an unsettled event and returns all its failures.

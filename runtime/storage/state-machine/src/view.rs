@@ -85,6 +85,8 @@ pub struct SubscriptionView {
     pub n_failed: usize,
     /// Number of events that wait for an operator.
     pub n_paused: usize,
+    /// Number of events that retention, compaction or an erasure had removed before the group reached them.
+    pub n_missing: u64,
 }
 
 /// An event with failed attempts that will be retried.
@@ -437,7 +439,8 @@ impl StateMachine {
         let n_acked_above = subscription.cursor().n_acked_above();
         let lag = end.since(floor) - n_acked_above;
         let (n_failed, n_paused) = (subscription.n_failed(), subscription.n_paused());
-        SubscriptionView { topic, floor, end, lag, n_acked_above, n_failed, n_paused }
+        let n_missing = subscription.missing.n_deleted.saturating_add(subscription.missing.n_gaps);
+        SubscriptionView { topic, floor, end, lag, n_acked_above, n_failed, n_paused, n_missing }
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tidings_checker::history::HistoryEvent;
-use tidings_core::Note;
+use tidings_core::{Note, Notice};
 use tidings_types::effect::{Accepted, Effect};
 use tidings_types::id::{GroupId, Incarnation, NodeId};
 use tidings_types::offset::GroupEpoch;
@@ -39,6 +39,9 @@ impl Simulation {
             }
             Note::Delivery(notice) => {
                 self.trace.line(self.now_us, || format!("{id} reports {notice:?}"));
+                if matches!(notice, Notice::Isolating { .. }) {
+                    self.isolation_began();
+                }
             }
             Note::RemovedFromGroup(group) => {
                 self.trace.line(self.now_us, || format!("{id} was removed from {group}"));
@@ -73,8 +76,13 @@ impl Simulation {
                 Effect::Failed { group, topic, offset, failures } => {
                     self.failure_applied(group.get(), (topic.get(), offset.get()), *failures);
                 }
-                Effect::CrashCounted { group, topic, offset, .. } => {
+                Effect::CrashCounted { group, topic, offset, n_crashes, failures } => {
                     self.check_crash_has_happened(*group);
+                    self.follow_crash_count(
+                        (*group, *topic, *offset),
+                        *n_crashes,
+                        failures.attempts,
+                    );
                     self.crash_counted(group.get(), (topic.get(), offset.get()));
                 }
                 Effect::Write(StoreWrite::Put {

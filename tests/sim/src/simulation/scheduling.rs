@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidings_checker::history::HistoryEvent;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_types::effect::{Accepted, FailureRecord};
-use tidings_types::id::GroupId;
+use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::records::Records;
+use tidings_types::limits::ISOLATION_QUIET;
+use tidings_types::offset::Offset;
 
 use crate::check::breakers::{check_exhausted, may_be_suspect, must_count};
 use crate::check::group_model::{
@@ -21,7 +23,7 @@ use crate::check::limits::{check_limits, check_pools};
 use crate::check::progress::Moment;
 use crate::payload;
 use crate::simulation::{SECOND, Simulation};
-use crate::workers::WorkerKey;
+use crate::workers::{HANDLER_TIMEOUT, WorkerKey};
 use crate::workload::{EventType, Version};
 
 /// After a disturbance, the cluster has this long to remove members, resume and read its backlog.
@@ -38,6 +40,8 @@ pub(crate) struct Scheduling {
     /// Group and place of the possible poison events: unsettled events that were running when a
     /// process crashed.
     poison_events: BTreeSet<(u32, Place)>,
+    /// The failed attempts that events had after their second crash.
+    second_crashes: BTreeMap<(GroupId, TopicId, Offset), u32>,
     /// For each group and topic, the highest offset from which the disk was read since the last
     /// disturbance.
     read_from: BTreeMap<(u32, u32), u64>,
@@ -60,6 +64,30 @@ impl Simulation {
     pub(crate) fn disturb_for(&mut self, length_us: u64) {
         self.scheduling.disturbed_us = self.scheduling.disturbed_us.max(self.now_us + length_us);
         self.scheduling.read_from.clear();
+    }
+
+    /// A process takes no events until its handlers have ended, it has been quiet, and one event has run there alone.
+    pub(crate) fn isolation_began(&mut self) {
+        self.stats.isolations += 1;
+        self.disturb_for((2 * HANDLER_TIMEOUT + ISOLATION_QUIET).as_micros() as u64);
+    }
+
+    /// The log has changed the number of crashes of an event. If it has taken the second crash back, the event may
+    /// crash one more process.
+    pub(crate) fn follow_crash_count(
+        &mut self,
+        event: (GroupId, TopicId, Offset),
+        n_crashes: u32,
+        n_attempts: u32,
+    ) {
+        // The second crash uses an attempt. So a replica that applies the first crash later has fewer attempts.
+        let second_crashes = &mut self.scheduling.second_crashes;
+        if n_crashes == 2 {
+            second_crashes.insert(event, n_attempts);
+        } else if n_crashes == 1 && second_crashes.get(&event).is_some_and(|&n| n_attempts >= n) {
+            second_crashes.remove(&event);
+            self.crashes.entry(event).and_modify(|n_kills| *n_kills = n_kills.saturating_sub(1));
+        }
     }
 
     /// A leader reads events from its disk. A read that goes back is for deferred events.

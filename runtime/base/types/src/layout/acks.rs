@@ -1,7 +1,7 @@
 //! An acks section: outcomes of one group for events of one topic.
 //!
 //! ```text
-//!   group u32 · topic u32 · n_ranges u32 · n_failures u32
+//!   group u32 · topic u32 · n_ranges u32 · n_failures u32 · are gaps u8
 //!   range    start u64 · len u32                                            (n_ranges times)
 //!   failure  offset u64 · epoch u32 · class u8 · is counted u8 · next attempt u64
 //!            message len u16 · message                                      (n_failures times)
@@ -200,17 +200,20 @@ pub struct Acks {
     /// In ascending order.
     pub ranges: Vec<AckRange>,
     pub failed_attempts: Vec<FailedAttempt>,
+    /// Whether the events of the ranges were compacted or erased, so that no handler has got them.
+    pub are_gaps: bool,
 }
 
 impl Acks {
     pub fn encode(&self) -> Bytes {
-        let n_bytes = 16 + self.ranges.len() * 12 + self.failed_attempts.len() * 64;
+        let n_bytes = 17 + self.ranges.len() * 12 + self.failed_attempts.len() * 64;
         let mut bytes = BytesMut::with_capacity(n_bytes);
         let length = |n| u32::try_from(n).expect("limits bound the number of outcomes");
         bytes.put_u32_le(self.group.get());
         bytes.put_u32_le(self.topic.get());
         bytes.put_u32_le(length(self.ranges.len()));
         bytes.put_u32_le(length(self.failed_attempts.len()));
+        bytes.put_u8(self.are_gaps.into());
         for range in &self.ranges {
             bytes.put_u64_le(range.start.get());
             bytes.put_u32_le(range.len);
@@ -233,6 +236,7 @@ impl Acks {
         let group = GroupId::new(reader.u32()?);
         let topic = TopicId::new(reader.u32()?);
         let (n_ranges, n_failures) = (reader.u32()?, reader.u32()?);
+        let are_gaps = read_flag(&mut reader)?;
         let mut ranges = Vec::new();
         for _ in 0..n_ranges {
             let range = AckRange { start: Offset::new(reader.u64()?), len: reader.u32()? };
@@ -248,7 +252,15 @@ impl Acks {
             failed_attempts.push(read_failure(&mut reader)?);
         }
         reader.end()?;
-        Ok(Self { group, topic, ranges, failed_attempts })
+        Ok(Self { group, topic, ranges, failed_attempts, are_gaps })
+    }
+}
+
+fn read_flag(reader: &mut ByteReader) -> Result<bool, Malformed> {
+    match reader.u8()? {
+        0 => Ok(false),
+        1 => Ok(true),
+        _ => Err(reader.malformed("flag is neither 0 nor 1")),
     }
 }
 
@@ -256,11 +268,7 @@ fn read_failure(reader: &mut ByteReader) -> Result<FailedAttempt, Malformed> {
     let offset = Offset::new(reader.u64()?);
     let epoch = GroupEpoch::new(reader.u32()?);
     let class = FailureClass::of(reader.u8()?).ok_or(reader.malformed("unknown failure class"))?;
-    let is_counted = match reader.u8()? {
-        0 => false,
-        1 => true,
-        _ => return Err(reader.malformed("flag is neither 0 nor 1")),
-    };
+    let is_counted = read_flag(reader)?;
     let next = NextAttempt::from(reader.u64()?);
     let n_bytes = reader.u16()?;
     let message = reader.bytes(n_bytes.into())?;
@@ -297,12 +305,13 @@ mod tests {
                 next: NextAttempt::At(8),
                 message: message.to_owned(),
             }],
+            are_gaps: true,
         }
     }
 
     #[test]
     fn acks_have_their_golden_bytes() {
-        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\
+        let golden = b"\x01\0\0\0\x02\0\0\0\x01\0\0\0\x01\0\0\0\x01\x03\0\0\0\0\0\0\0\x04\0\0\0\
             \x05\0\0\0\0\0\0\0\x06\0\0\0\x02\x01\x08\0\0\0\0\0\0\0\x02\0no";
         assert_eq!(sample("no").encode(), &golden[..]);
         assert_eq!(Acks::parse(Bytes::from_static(golden)), Ok(sample("no")));

@@ -77,7 +77,13 @@ fn acks() -> impl Strategy<Value = Acks> {
     let (ranges, failed_attempts) =
         (prop::collection::vec(range, 0..9), prop::collection::vec(failed_attempt, 0..9));
     (group(), topic(), ranges, failed_attempts).prop_map(
-        |(group, topic, ranges, failed_attempts)| Acks { group, topic, ranges, failed_attempts },
+        |(group, topic, ranges, failed_attempts)| Acks {
+            group,
+            topic,
+            ranges,
+            failed_attempts,
+            are_gaps: false,
+        },
     )
 }
 

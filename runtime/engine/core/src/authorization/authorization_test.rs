@@ -5,7 +5,7 @@ use tidings_types::credential::{Credential, Verifier};
 use tidings_types::cron::ScheduleChange;
 use tidings_types::event::NewEvent;
 use tidings_types::id::{InstanceNonce, Sequence, Token, WorkerId};
-use tidings_types::layout::command::CredentialChange;
+use tidings_types::layout::command::{CredentialChange, PoisonEvent};
 use tidings_types::layout::entry::{EntryBuilder, SectionKind};
 use tidings_types::layout::headers::{self, CAUSE, SOURCE};
 use tidings_types::layout::records::{RECORDS_HEADER_BYTES, RecordsBuilder, renumber};
@@ -250,6 +250,19 @@ fn an_instance_runs_only_its_own_commands() {
     for command in administration.into_iter().chain(as_others) {
         assert_eq!(cluster.run(command.clone()), Some(Forbidden::Command.into()), "{command:?}");
     }
+}
+
+#[test]
+fn an_instance_may_blame_only_a_few_events_of_its_own_groups_for_a_hang() {
+    let cluster = Cluster::new();
+    let report = |groups: &[GroupId]| {
+        let event =
+            |&group| PoisonEvent { group, topic: ALLOWED, offset: Offset::ZERO, n_crashes: 0 };
+        cluster.run(Command::ReportCrash { events: groups.iter().map(event).collect() })
+    };
+    assert_eq!(report(&[OWN]), None);
+    assert_eq!(report(&[OWN, FOREIGN]), Some(Forbidden::Command.into()));
+    assert_eq!(report(&[OWN; HUNG_EVENTS_MAX + 1]), Some(Forbidden::Command.into()));
 }
 
 #[test]

@@ -367,7 +367,7 @@ impl World {
         let result = call(&mut self.dispatcher, now);
         self.wake_at_ms = self.dispatcher.wake_at_ms();
         assert!(self.wake_at_ms.is_none_or(|at_ms| self.now_ms < at_ms), "a wake in the past");
-        let Outbox { messages, proposals, reads, notices, .. } =
+        let Outbox { messages, proposals, reads, notices, retracted_crashes, .. } =
             std::mem::take(self.dispatcher.outbox());
         for Proposal { kind, may_wait, .. } in &proposals {
             assert!(self.is_leading, "proposed without leading");
@@ -381,6 +381,9 @@ impl World {
         self.notices.extend(notices);
         for (member, session, message) in messages {
             self.notify(member, session, message);
+        }
+        if !retracted_crashes.is_empty() {
+            self.command(Command::RetractCrash { events: retracted_crashes });
         }
         result
     }
@@ -948,7 +951,8 @@ impl World {
             return;
         }
         let ranges = vec![AckRange { start: offset, len: 1 }];
-        let body = Acks { group, topic, ranges, failed_attempts: Vec::new() }.encode();
+        let body =
+            Acks { group, topic, ranges, failed_attempts: Vec::new(), are_gaps: false }.encode();
         let mut entry = EntryBuilder::with_capacity(0);
         entry.push(SectionKind::Acks, &body);
         self.apply(entry, &[]);
@@ -976,7 +980,7 @@ impl World {
         };
         let failed_attempts = vec![failed_attempt];
         let mut entry = EntryBuilder::with_capacity(0);
-        let acks = Acks { group, topic, ranges: Vec::new(), failed_attempts };
+        let acks = Acks { group, topic, ranges: Vec::new(), failed_attempts, are_gaps: false };
         entry.push(SectionKind::Acks, &acks.encode());
         self.apply(entry, &[]);
     }

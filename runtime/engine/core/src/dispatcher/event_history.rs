@@ -56,6 +56,8 @@ pub(super) struct EventHistory {
     /// The number of processes that crashed while they handled the event. If there are any, the
     /// event is a possible poison event.
     pub(super) n_crashes: u32,
+    /// Its isolation has ended without a crash. It gets no other one until the number of its crashes changes.
+    pub(super) is_isolation_waived: bool,
     /// Number of the redrive, if the event was a dead letter before.
     pub(super) redrive: Option<u64>,
     /// Text of the last error, once the event is given up.
@@ -81,6 +83,13 @@ impl EventHistory {
         0 < self.failures.attempts || 0 < self.n_crashes
     }
 
+    /// Whether one more crash would make the event a dead letter. It then runs in [isolation](super::isolation).
+    pub(super) const fn needs_isolation(&self) -> bool {
+        self.n_crashes == EVENT_CRASHES_MAX - 1
+            && !self.is_isolation_waived
+            && self.given_up().is_none()
+    }
+
     /// An operator retries the event now.
     pub(super) const fn retry_now(&mut self) {
         self.failures.next = NextAttempt::NOW;
@@ -101,7 +110,7 @@ impl EventHistory {
         let reason = self.given_up()?;
         let message = match (reason, &self.last_error) {
             (DeadReason::ProcessCrashed, _) => {
-                format!("{} processes crashed while they handled the event", self.n_crashes)
+                format!("{} processes crashed or hung while they handled the event", self.n_crashes)
             }
             (_, Some(error)) => error.to_string(),
             (_, None) => String::new(),

@@ -19,6 +19,13 @@ use crate::dispatcher::step::StepContext;
 /// The ranges in one section.
 const RANGES_MAX: usize = 8_192;
 
+/// Why the leader acks offsets without a handler.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SkipCause {
+    Gap,
+    OtherCell,
+}
+
 /// The gaps that a group has read, until their acks are committed.
 #[derive(Debug, Default)]
 pub(super) struct Gaps {
@@ -50,20 +57,26 @@ impl Gaps {
         }
     }
 
-    pub(super) fn propose(
-        &mut self,
-        pending: fn(Acks) -> PendingProposal,
-        step: &mut StepContext<'_>,
-    ) {
+    pub(super) fn propose(&mut self, cause: SkipCause, step: &mut StepContext<'_>) {
         if self.wake_ms().is_none_or(|at_ms| step.now_ms < at_ms) {
             return;
         }
         for (topic, ranges) in mem::take(&mut self.unproposed) {
             for ranges in ranges.chunks(RANGES_MAX).map(<[_]>::to_vec) {
-                let acks = Acks { group: step.group, topic, ranges, failed_attempts: Vec::new() };
+                let acks = Acks {
+                    group: step.group,
+                    topic,
+                    ranges,
+                    failed_attempts: Vec::new(),
+                    are_gaps: cause == SkipCause::Gap,
+                };
                 let body = acks.encode();
                 self.n_in_flight += 1;
-                step.propose(pending(acks), body);
+                let pending = match cause {
+                    SkipCause::Gap => PendingProposal::Gaps(acks),
+                    SkipCause::OtherCell => PendingProposal::Filtered(acks),
+                };
+                step.propose(pending, body);
             }
         }
     }

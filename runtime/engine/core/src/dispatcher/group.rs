@@ -31,7 +31,7 @@ use crate::backlog::{Backlog, WaitReason};
 use crate::dispatcher::breaker::EventRef;
 use crate::dispatcher::event_history::{EventHistory, FailedAt};
 use crate::dispatcher::event_types::MemberIdx;
-use crate::dispatcher::gaps::Gaps;
+use crate::dispatcher::gaps::{Gaps, SkipCause};
 use crate::dispatcher::group_members::{GroupMembers, MemberChange};
 use crate::dispatcher::in_flight::{Reported, SentBatch};
 use crate::dispatcher::key_commits::KeyCommits;
@@ -39,6 +39,7 @@ use crate::dispatcher::key_table::AttemptKind;
 use crate::dispatcher::log_scan::LogScan;
 use crate::dispatcher::outcome_queue::OutcomeQueue;
 use crate::dispatcher::pending_proposals::PendingProposal;
+use crate::dispatcher::reservations::Isolation;
 use crate::dispatcher::scheduler::{BatchSize, Blame, Scheduler};
 use crate::dispatcher::step::{Clocks, Sessions, StepContext};
 use crate::dispatcher::timers::Timers;
@@ -67,6 +68,7 @@ pub(super) struct GroupDispatcher {
     pub(super) members: GroupMembers,
     pub(super) outcome_queue: OutcomeQueue,
     gaps: Gaps,
+    pub(super) isolation: Option<Isolation>,
     /// Empty unless the group is stateful.
     pub(super) commits: KeyCommits,
     /// `None` unless the group is stateful.
@@ -141,6 +143,7 @@ impl GroupDispatcher {
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history((topic, offset), |history| {
                     (history.n_crashes, history.failures) = (n_crashes, failures);
+                    history.is_isolation_waived = false;
                 });
             }
             &Effect::OutcomeRefused { topic, offset, why, .. } => match why {
@@ -355,6 +358,7 @@ impl GroupDispatcher {
                 self.scheduler.open_gates();
             }
             self.give_poison_events_their_turn(may_deliver, step);
+            self.isolate(may_deliver, step);
             let has_delivered = may_deliver && self.deliver(step);
             // A key that was found at a closed gate may have given up a turn that another key
             // needs.
@@ -371,8 +375,8 @@ impl GroupDispatcher {
         self.scheduler.request_rows(rest.unread, step);
         self.timers.iter_mut().for_each(|timers| timers.advance(step));
         self.outcome_queue.propose(&mut self.scheduler, step);
-        self.gaps.propose(PendingProposal::Gaps, step);
-        self.scan.filtered.propose(PendingProposal::Filtered, step);
+        self.gaps.propose(SkipCause::Gap, step);
+        self.scan.filtered.propose(SkipCause::OtherCell, step);
         self.update_pauses(step);
         // A member that is not connected gets this when it resumes.
         for (member_idx, batches) in self.scheduler.take_confirmations() {
@@ -425,10 +429,12 @@ impl GroupDispatcher {
 
     fn next_wake_ms(&mut self, poison_wait_ms: Option<u64>, step: &StepContext<'_>) -> Option<u64> {
         let now_ms = step.now_ms;
+        let isolation_wakes_ms = self.isolation_wakes_ms(step);
         let waits = self.members.declarations().map(|(_, declaration)| declaration.batching.wait);
         let times = (self.scheduler.end_deliveries(waits))
             .chain(self.scheduler.gate_wakes_ms())
             .chain(poison_wait_ms.filter(|_| self.scheduler.has_waiting_poison_events()))
+            .chain(isolation_wakes_ms.into_iter().flatten())
             .chain(self.scheduler.read_wakes_ms())
             .chain(self.scan.wakes_ms())
             .chain(self.scheduler.row_wake_ms())
@@ -466,14 +472,24 @@ impl GroupDispatcher {
         }
     }
 
+    pub(super) fn may_start_batch(&self) -> bool {
+        self.scheduler.may_start_batch() && self.commits.has_room()
+    }
+
+    /// Whether a process has events of this group that it has not reported.
+    pub(super) fn has_events_at(&self, process: NodeId) -> bool {
+        let member = self.members.find(process);
+        member.is_some_and(|member| self.scheduler.batches().running(member).n_batches > 0)
+    }
+
     /// Delivers as many events as possible. Returns whether there were any.
     fn deliver(&mut self, step: &mut StepContext<'_>) -> bool {
         // With limits, an event must start when it is delivered.
         let may_prefetch = !self.scheduler.has_limits();
         let (mut has_delivered, mut without_work) = (false, Vec::new());
-        while self.scheduler.may_start_batch() && self.commits.has_room() {
+        while self.may_start_batch() {
             let window = (self.scheduler.batches(), may_prefetch);
-            let Some(member) = self.members.least_busy(window, &without_work, step.sessions) else {
+            let Some(member) = self.members.least_busy(window, &without_work, step) else {
                 break;
             };
             let Some((kind, size)) = self.next_batch(member) else {
@@ -510,7 +526,7 @@ impl GroupDispatcher {
         first.map(|size| (AttemptKind::First, size))
     }
 
-    fn send_batch(
+    pub(super) fn send_batch(
         &mut self,
         (member, kind): (MemberIdx, AttemptKind),
         ids: &[TrackedId],
@@ -573,6 +589,9 @@ impl GroupDispatcher {
         for (id, outcome) in ended.into_iter().zip(&mut report.outcomes) {
             if let Some(id) = id {
                 self.scheduler.keep_order(id, &mut outcome.result);
+                if matches!(outcome.result, DeliveryResult::Retry { .. }) {
+                    self.note_survived(id, step);
+                }
                 self.take_outcome((id, (member_idx, report.batch)), outcome, step);
             }
         }

@@ -309,8 +309,9 @@ impl GroupMembers {
         &self,
         (batches, may_prefetch): (&InFlightBatches, bool),
         skipped: &[MemberIdx],
-        sessions: &Sessions,
+        step: &StepContext<'_>,
     ) -> Option<MemberIdx> {
+        let sessions = &*step.sessions;
         let rank = |(member_idx, member): (MemberIdx, &GroupMember)| {
             let GroupMember { n_workers, speed, .. } = *member;
             let window = n_workers + if may_prefetch { speed.n_prefetched(n_workers) } else { 0 };
@@ -318,6 +319,7 @@ impl GroupMembers {
             let is_free = n_batches < window
                 && member.can_deliver(sessions)
                 && sessions.get(&member.node).is_some_and(|session| session.has_room())
+                && !step.reserved.contains(member.node)
                 && !skipped.contains(&member_idx);
             let had_turn = member_idx <= self.last_chosen;
             is_free.then(|| (1_000 * n_batches / n_workers, had_turn, member_idx))

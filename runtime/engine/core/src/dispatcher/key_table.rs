@@ -428,6 +428,8 @@ pub(super) enum Queue {
     ReadyFor(Restriction),
     /// A free worker of a member that suits this route.
     Routed(AttemptKind, Route),
+    /// An idle process that takes no other event; see [`isolation`](super::isolation).
+    Isolation,
     /// The payload of the event.
     Load(AttemptKind),
     /// The row of the key, in a stateful group; with the restriction of the event.
@@ -453,7 +455,7 @@ pub(super) enum Queue {
 impl Queue {
     /// Whether keys can stay here for long although workers are free.
     pub(super) const fn is_blocked(self) -> bool {
-        !self.is_ready() && !matches!(self, Self::Load(_) | Self::Row(_))
+        !self.is_ready() && !matches!(self, Self::Isolation | Self::Load(_) | Self::Row(_))
     }
 
     /// Whether keys wait only for a worker here.

@@ -284,6 +284,7 @@ impl OutcomeQueue {
                 .iter()
                 .map(|pending| pending.failed_attempt.clone())
                 .collect(),
+            are_gaps: false,
         };
         step.propose_outcomes(PendingOutcomes::Acks { topic, done, failures }, acks.encode());
     }

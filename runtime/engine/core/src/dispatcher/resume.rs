@@ -164,6 +164,9 @@ impl GroupDispatcher {
             } else {
                 is_recalled = true;
             }
+            if let (ResumeAction::New(id), None) = (&action, &event.result) {
+                self.resume_isolation(*id, member, step);
+            }
             if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
                 let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
                 let (duration, change) = (Duration::ZERO, event.change);

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use tidings_replica::Proposal;
 use tidings_types::id::{GroupId, NodeId, Token};
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::layout::entry::SectionKind;
 use tidings_types::limits::MEMBER_UNRECEIVED_BYTES_MAX;
 
 use crate::dispatcher::budget::Budget;
 use crate::dispatcher::pending_proposals::{PendingOutcomes, PendingProposal, PendingProposals};
 use crate::dispatcher::poison_turns::PoisonTurns;
+use crate::dispatcher::reservations::ReservedProcesses;
 use crate::message::CommandResult;
 use crate::output::{Notice, PauseReason};
 use crate::session::{SessionId, ToMember};
@@ -36,6 +38,8 @@ pub struct Outbox {
     pub messages: VecDeque<(NodeId, SessionId, ToMember)>,
     /// Outcomes for the log, in order. Each proposal must be reported as applied or as lost.
     pub proposals: Vec<Proposal>,
+    /// The events whose last crash the log should take back. If that is lost, the crash counts.
+    pub retracted_crashes: Vec<PoisonEvent>,
     /// Requests for events that are not in memory.
     pub reads: Vec<EventRead>,
     /// Requests for rows and timers.
@@ -99,6 +103,7 @@ pub(super) struct StepContext<'a> {
     /// The memory that the group may use.
     pub(super) budget: Budget,
     pub(super) poison_turns: &'a mut PoisonTurns,
+    pub(super) reserved: &'a mut ReservedProcesses,
     /// The nodes that were removed from the cluster.
     pub(super) removed_nodes: &'a [NodeId],
     pub(super) out: &'a mut Outbox,

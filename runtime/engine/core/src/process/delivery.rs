@@ -148,6 +148,10 @@ impl<R> Process<R> {
         let clocks = Clocks { cluster_ms, mono_ms: millis(now.mono), wall_ms: now.wall_ms };
         let result = call(&mut self.dispatcher, clocks);
         self.proposals.append(&mut self.dispatcher.outbox().proposals);
+        let events = std::mem::take(&mut self.dispatcher.outbox().retracted_crashes);
+        if !events.is_empty() {
+            self.propose_command(Command::RetractCrash { events });
+        }
         if let Some(at_ms) = self.dispatcher.wake_at_ms() {
             self.wake_before(now.mono + Duration::from_millis(at_ms.saturating_sub(cluster_ms)));
         }

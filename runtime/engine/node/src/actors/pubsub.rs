@@ -78,6 +78,8 @@ pub(crate) struct State {
     timer: Timer,
     /// Whether a [`ToPubSub::Deliver`] is in the mailbox.
     is_deliver_queued: bool,
+    /// What the group member was told last.
+    are_read_models_behind: bool,
 }
 
 impl State {
@@ -127,6 +129,7 @@ impl Actor for PubSubActor {
             check_instances_at: Duration::ZERO,
             timer: Timer::default(),
             is_deliver_queued: false,
+            are_read_models_behind: false,
         };
         self.compare_clocks(self.shared.clock.now(), &mut state);
         Ok(state)
@@ -157,6 +160,12 @@ impl Actor for PubSubActor {
 
 impl PubSubActor {
     fn handle_message(&self, myself: &ActorRef<ToPubSub>, msg: ToPubSub, state: &mut State) {
+        // This comes first, because the message can bring events, or move the group of a read model back.
+        let are_behind = self.shared.read_models.is_any_behind();
+        if state.are_read_models_behind != are_behind {
+            state.are_read_models_behind = are_behind;
+            self.step(myself, Input::Member(member::Input::ReadModels { are_behind }), state);
+        }
         match msg {
             ToPubSub::Frame(frame) => {
                 let event = self.shared.carrier.as_ref().and_then(|links| links.receive(frame));

@@ -106,9 +106,6 @@ impl Actor for SupervisorActor {
         let now = self.context.shared.clock.now();
         let status = ServiceStatus {
             handled: self.spec.declaration.handled.clone(),
-            is_catching_up: self.spec.is_broadcast
-                && self.spec.has_group()
-                && self.context.shared.is_instance(),
             ignored: self.spec.declaration.ignored.clone(),
             ..ServiceStatus::starting(n_workers, self.spec.strategy, now)
         };
@@ -233,6 +230,12 @@ impl SupervisorActor {
         }
         let n_workers = self.spec.workers;
         info!(group = %state.name, n_workers, "service started");
+        // A bridge runs no code of the author.
+        if let Some(group) = group.filter(|_| !self.spec.is_broadcast && self.spec.bridge.is_none())
+        {
+            let input = member::Input::UsesReadModels { group };
+            notify(&self.context.pubsub, ToPubSub::Input(Input::Member(input)));
+        }
         let tasks = self.spec.tasks.iter().cloned().map(Child::task);
         let workers =
             |group| (0..n_workers).map(move |idx| self.context.new_worker(&self.spec, group, idx));
@@ -320,6 +323,10 @@ impl SupervisorActor {
         }
         let now = self.context.shared.clock.now();
         self.show(state, |status| status.set_health(health, now));
+        if health != before {
+            let is_down = matches!(health, Health::Down(_));
+            self.context.shared.read_models.set_down(&state.name, is_down, now);
+        }
         let Some(source) = self.spec.source.as_ref().filter(|_| !self.spec.is_broadcast) else {
             return;
         };

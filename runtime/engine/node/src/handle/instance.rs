@@ -85,8 +85,10 @@ impl NodeHandle {
         };
         let starting = first(|service| match service.shown() {
             (ServiceState::Starting, _) => Some("is starting".to_owned()),
-            _ => service.is_catching_up.then(|| "is building its read model".to_owned()),
+            _ => None,
         });
+        let behind = shared.read_models.first_behind();
+        let starting = starting.or_else(|| Some(format!("{} is building its read model", behind?)));
         // A refusal lasts until an operator acts, so a launcher need not wait for its end.
         let refused = first(|service| match service.shown() {
             (ServiceState::Starting, reason) => Some(format!("cannot start: {}", reason?)),

@@ -169,6 +169,15 @@ impl EventReader {
         Ok(UnsettledOfType { n_events, n_keys: keys.len() as u64 })
     }
 
+    /// The number of these offsets whose events were compacted or erased.
+    pub async fn count_gaps(
+        &self,
+        topic: TopicId,
+        offsets: Range<Offset>,
+    ) -> Result<u64, ReadError> {
+        self.read_from_disk(topic, move |reader| Ok(reader.count_gaps(topic, offsets))).await
+    }
+
     /// The event at this offset. `None` in a gap, and at the end of the topic.
     pub async fn event_at(
         &self,

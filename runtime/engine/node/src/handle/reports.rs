@@ -310,6 +310,10 @@ fn services(
             handled: service.handled.clone(),
             ignored: service.ignored.clone(),
             blocked_by: blockage.blocked_by(group),
+            catching_up_ms: shared
+                .read_models
+                .behind_since(group)
+                .map(|since| millis(now.saturating_sub(since))),
             undecodable: service.decode_failures.list(),
         };
         (group.to_string(), summary)

@@ -18,6 +18,8 @@ const FILL_WAIT: Duration = Duration::from_millis(5);
 const SURPLUS_WAIT: Duration = Duration::from_millis(100);
 /// The shortest wait of a request. The leader needs a moment to deliver to new workers.
 const WAIT_MIN: Duration = Duration::from_millis(100);
+/// The workers that a client gets in place of those whose handlers do not end.
+const OVERDUE_MAX: usize = 256;
 
 /// The requests and workers of one consumer. `R` replies to a request.
 #[derive(Debug)]
@@ -30,6 +32,8 @@ pub(super) struct Demand<R> {
     offers: VecDeque<(WorkerId, Duration)>,
     /// The workers whose batch is leased.
     busy: BTreeSet<WorkerId>,
+    /// The busy workers whose handler goes on after its timeout. Other workers take their places.
+    overdue: BTreeSet<WorkerId>,
     /// Oldest first.
     waiting: VecDeque<Waiting<R>>,
     /// The offers at the last grant. About as many keys will have an event again.
@@ -60,6 +64,7 @@ impl<R> Demand<R> {
             idle: BTreeSet::new(),
             offers: VecDeque::new(),
             busy: BTreeSet::new(),
+            overdue: BTreeSet::new(),
             waiting: VecDeque::new(),
             n_expected: usize::MAX,
             surplus_since: None,
@@ -126,7 +131,15 @@ impl<R> Demand<R> {
     }
 
     pub(super) fn free(&mut self, worker: WorkerId) {
+        self.overdue.remove(&worker);
         self.idle.extend(self.busy.take(&worker));
+    }
+
+    /// The handler of a busy worker goes on after its timeout.
+    pub(super) fn set_overdue(&mut self, worker: WorkerId) {
+        if self.overdue.len() < OVERDUE_MAX {
+            self.overdue.insert(worker);
+        }
     }
 
     /// Adds missing workers at once, and removes surplus workers after [`SURPLUS_WAIT`].
@@ -135,6 +148,7 @@ impl<R> Demand<R> {
         let n_needed = self
             .n_planned
             .filter(|_| 0 < n_wanted)
+            .map(|n_planned| n_planned + self.overdue.len())
             .unwrap_or(self.busy.len() + n_wanted)
             .min(WORKERS_MAX);
         let offering = self.offers.iter().map(|&(worker, _)| worker);

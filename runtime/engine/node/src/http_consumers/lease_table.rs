@@ -16,10 +16,12 @@ use tracing::warn;
 use crate::handle::NodeHandle;
 use crate::http_consumers::client_worker::{ClientWorker, Offer};
 use crate::http_consumers::demand::{Demand, Resize};
+use crate::http_consumers::plan::Plan;
 use crate::http_consumers::request::{
     Consumer, EventOutcome, Grant, Holder, Lease, LeaseError, LeaseId, LeaseState, LeaseTerms,
     LeasedEvent, Outcome, Reply,
 };
+use crate::lifecycle::hosted_instance::HostedInstance;
 
 /// A lease with this many bytes of events and states takes no further batch.
 const LEASE_BYTES: usize = 2 << 20;
@@ -31,6 +33,7 @@ pub(super) struct Membership<'a> {
     pub(super) node: &'a NodeHandle,
     /// The instance that the node hosts for the client.
     pub(super) instance: &'a NodeHandle,
+    pub(super) hosted: &'a HostedInstance,
     pub(super) consumer: &'a Arc<Consumer>,
     pub(super) group: GroupId,
     /// The id of the consumer's task.
@@ -44,8 +47,6 @@ pub(super) struct LeaseTable<'a> {
     leases: BTreeMap<u64, OpenLease>,
     doorbell: UnboundedSender<WorkerId>,
     rng: SplitMix,
-    /// See [`Grant::is_catching_up`].
-    pub(super) is_catching_up: bool,
 }
 
 struct OpenLease {
@@ -54,6 +55,7 @@ struct OpenLease {
     open: BTreeSet<usize>,
     duration: Duration,
     holder: Holder,
+    granted_at: Duration,
     expires_at: Duration,
 }
 
@@ -67,7 +69,6 @@ impl<'a> LeaseTable<'a> {
             leases: BTreeMap::new(),
             doorbell,
             rng: SplitMix::new(getrandom::u64().expect("the node got random bytes at its start")),
-            is_catching_up: member.consumer.plan.is_broadcast,
         }
     }
 
@@ -145,6 +146,19 @@ impl<'a> LeaseTable<'a> {
         self.leases.values_mut().for_each(|lease| lease.expires_at += by);
     }
 
+    /// Keeps the leases of a silent client while one of its handlers may be the cause. When it runs again, it has a few
+    /// seconds for its heartbeats.
+    pub(super) fn excuse_stall(&mut self, now: Duration) {
+        let Membership { hosted, consumer, task, .. } = self.member;
+        let until = self.leases.values().filter_map(|it| it.stalls_until(&consumer.plan)).max();
+        let mut stall = hosted.lock_stall();
+        stall.allow(*task, until);
+        let Some(silence) = stall.excused_silence(now) else { return };
+        for lease in self.leases.values_mut().filter(|lease| silence >= lease.duration / 2) {
+            lease.expires_at = lease.expires_at.max(now + DISCONNECTED_LEASE);
+        }
+    }
+
     /// The open events of the leases that have expired while their client was silent. A client that still reports on
     /// other leases has not crashed: it has lost a response, or has had no time to read it.
     pub(super) fn crash_suspects(&self, reported_at: Duration, now: Duration) -> Vec<PoisonEvent> {
@@ -200,15 +214,19 @@ impl<'a> LeaseTable<'a> {
     /// Ends all leases and workers. The waiting requests are dropped, so that they look for a new task.
     pub(super) fn close(mut self, now: Duration) {
         self.release_all(now);
+        self.member.hosted.lock_stall().allow(self.member.task, None);
         self.workers.into_values().for_each(|worker| worker.stop(self.member.instance));
     }
 
     pub(super) fn answer(&self, lease: Option<Arc<Lease>>) -> Grant {
-        Grant { instance: self.member.instance.id(), is_catching_up: self.is_catching_up, lease }
+        let Membership { instance, consumer, .. } = self.member;
+        let is_catching_up = instance.shared.read_models.behind_since(&consumer.group).is_some();
+        Grant { instance: instance.id(), is_catching_up, lease }
     }
 
     /// The client has probably crashed, and the keys of its leases should not wait for long.
     fn disconnected(&mut self, now: Duration) {
+        self.member.hosted.lock_stall().note_disconnection();
         if self.member.consumer.plan.workers.is_some() {
             let latest =
                 now + DISCONNECTED_LEASE * self.member.node.shared.timeout_factor.unwrap_or(1);
@@ -230,7 +248,14 @@ impl<'a> LeaseTable<'a> {
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
                 number,
-                OpenLease { lease, open, duration, holder, expires_at: now + duration },
+                OpenLease {
+                    lease,
+                    open,
+                    duration,
+                    holder,
+                    granted_at: now,
+                    expires_at: now + duration,
+                },
             );
             if sent.is_err() {
                 self.end_leases(|it| it.lease.id.number == number, |_| Outcome::Release, now);
@@ -294,16 +319,32 @@ impl<'a> LeaseTable<'a> {
     fn finish(&mut self, lease: &mut OpenLease, outcomes: Vec<EventOutcome>, now: Duration) {
         let mut changed = BTreeSet::new();
         for EventOutcome { idx, outcome, duration } in outcomes {
-            if let Some(event) = lease.open.take(&idx).and_then(|idx| lease.lease.events.get(idx)) {
-                self.worker(event.worker).set_outcome(event, (outcome, duration), now);
-                changed.insert(event.worker);
+            let event = lease.lease.events.get(idx).filter(|_| lease.open.contains(&idx));
+            let Some(event) = event else { continue };
+            if matches!(outcome, Outcome::Overdue) {
+                self.note_overdue(event);
+                continue;
             }
+            lease.open.remove(&idx);
+            self.worker(event.worker).set_outcome(event, (outcome, duration), now);
+            changed.insert(event.worker);
         }
         for id in changed {
             if self.worker(id).advance(now) {
                 self.demand.free(id);
             }
         }
+    }
+
+    fn note_overdue(&mut self, event: &LeasedEvent) {
+        self.demand.set_overdue(event.worker);
+        let Membership { instance, consumer, .. } = self.member;
+        instance.shared.note_error(format!(
+            "{}: the handler of {}@{} goes on after its timeout, and its key waits for its end",
+            consumer.group,
+            event.topic,
+            event.delivery.position()
+        ));
     }
 
     fn worker(&mut self, id: WorkerId) -> &mut ClientWorker {
@@ -330,6 +371,18 @@ impl<'a> LeaseTable<'a> {
 }
 
 impl OpenLease {
+    /// Until when the handlers of the open events may stall their client.
+    fn stalls_until(&self, plan: &Plan) -> Option<Duration> {
+        if plan.handlers.iter().all(|handler| handler.stall.is_zero()) {
+            return None;
+        }
+        let stall_of = |event: &LeasedEvent| {
+            let topic = TopicName::new(&*event.topic).ok()?;
+            Some(plan.handler(&topic, event.delivery.event.kind()).ok()?.stall)
+        };
+        Some(self.granted_at + self.open_events().filter_map(stall_of).max()?)
+    }
+
     fn open_events(&self) -> impl Iterator<Item = &LeasedEvent> {
         self.open.iter().filter_map(|&idx| self.lease.events.get(idx))
     }

@@ -1,6 +1,7 @@
 //! The plan of a client: its handlers, and the options that a Rust service has in its own plan.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tidings_core::declaration::{Batching, Declaration, Limit, TenantLimit};
 use tidings_core::worker_batches::DeliveryResult;
@@ -44,6 +45,8 @@ pub struct PlannedHandler {
     pub types: BTreeSet<String>,
     pub policy: HandlerPolicy,
     pub is_batched: bool,
+    /// How long it may keep its client from sending heartbeats.
+    pub stall: Duration,
 }
 
 impl Plan {

@@ -66,7 +66,7 @@ pub struct LeaseId {
 #[derive(Debug)]
 pub struct Grant {
     pub instance: NodeId,
-    /// A broadcast service has not settled the events from before its start yet.
+    /// A broadcast service has not settled the events from before its start, or from an absence of its client.
     pub is_catching_up: bool,
     /// `None` if no event came in time.
     pub lease: Option<Arc<Lease>>,
@@ -125,6 +125,8 @@ pub enum Outcome {
     UnreadableState(String),
     /// The event was not started, and is delivered again without a failed attempt.
     Release,
+    /// The handler goes on after its timeout. Another outcome follows when it has ended.
+    Overdue,
 }
 
 /// The effects of a success, which are stored in one transaction with its ack.

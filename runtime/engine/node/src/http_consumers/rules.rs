@@ -100,7 +100,7 @@ impl Rules<'_> {
             Outcome::Undecodable(error) => policy().undecodable(delivery, error),
             Outcome::Unstorable(error) => policy().unstorable(delivery, error),
             Outcome::UnreadableState(error) => unreadable_state(delivery, &error),
-            Outcome::Release => DeliveryResult::NotStarted,
+            Outcome::Release | Outcome::Overdue => DeliveryResult::NotStarted,
         };
         (result, None)
     }

@@ -12,10 +12,9 @@ use std::time::Duration;
 use tidings_api::{ClientState, CrashRequest};
 use tidings_core::supervision::Strategy;
 use tidings_core::{Input, member};
-use tidings_types::id::{GroupId, TopicId, WorkerId};
+use tidings_types::id::{GroupId, WorkerId};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::command::Command;
-use tidings_types::offset::Offset;
 use tokio::sync::mpsc::{Receiver, unbounded_channel};
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -26,6 +25,9 @@ use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::{LeaseTable, Membership};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
 use crate::lifecycle::hosted_instance::HostedInstance;
+use crate::messages::instance_question::TopicPosition;
+use crate::monitors::catch_up;
+use crate::shared::read_models::CatchUpRound;
 use crate::shared::service_registry::{ServiceState, ServiceStatus};
 use crate::telemetry::observer::IncidentKind;
 
@@ -33,6 +35,10 @@ use crate::telemetry::observer::IncidentKind;
 const LEAVE_AFTER: Duration = Duration::from_secs(5);
 /// How often the task looks for expired leases, withdrawn permissions, disconnected clients and a drain.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a read model waits for the position of its group.
+const POSITIONS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A client with workers always has a request waiting. After this time without one, its read model may be outdated.
+const ABSENT_AFTER: Duration = Duration::from_secs(2);
 
 /// Serves a consumer until it has stopped or gone. A request that it drops looks for a new task.
 pub(super) async fn run(
@@ -45,9 +51,11 @@ pub(super) async fn run(
     let status = ServiceStatus {
         handled: declaration.handled,
         ignored: declaration.ignored,
-        is_catching_up: consumer.plan.is_broadcast,
         ..ServiceStatus::starting(0, Strategy::OneForOne, instance.now())
     };
+    if consumer.plan.is_broadcast {
+        instance.shared.read_models.begin_join(name, instance.now());
+    }
     let is_restarted = Arc::<AtomicBool>::default();
     let restart = Arc::clone(&is_restarted);
     instance
@@ -56,10 +64,12 @@ pub(super) async fn run(
         .add(name.clone(), status, move || restart.store(true, Ordering::Relaxed));
     if let Some((group, first)) = join((node, hosted), consumer, requests).await {
         instance.shared.registry.change(name, |status| status.group = Some(group));
-        let member = Membership { node, instance, consumer, group, task };
-        serve((&member, hosted), is_restarted, (first, requests)).await;
+        instance.shared.read_models.end_join(name);
+        let member = Membership { node, instance, hosted, consumer, group, task };
+        serve(&member, is_restarted, (first, requests)).await;
     }
     instance.shared.registry.remove(name);
+    instance.shared.read_models.remove(name);
 }
 
 /// Tries to join the group for each request. While the client keeps asking, operators see why that fails.
@@ -95,20 +105,21 @@ async fn join(
 }
 
 async fn serve(
-    (member, hosted): (&Membership<'_>, &HostedInstance),
+    member: &Membership<'_>,
     is_restarted: Arc<AtomicBool>,
     (first, requests): (Request, &mut Receiver<Request>),
 ) {
-    let &Membership { node, instance, consumer, group, .. } = member;
+    let &Membership { node, instance, hosted, consumer, group, .. } = member;
     let (doorbell, mut rung) = unbounded_channel();
     let mut service = Service {
         member,
-        hosted,
         table: LeaseTable::new(member, doorbell),
         n_removals: instance.shared.groups.n_removals(group),
         is_restarted,
         stop: None,
-        ends: None,
+        goal: None,
+        was_behind: consumer.plan.is_broadcast,
+        waits_until: instance.now(),
     };
     let (mut inputs, mut ready) = (vec![first], Vec::new());
     let (mut used_at, mut check_at) = (instance.now(), instance.now());
@@ -154,7 +165,6 @@ async fn serve(
 /// A consumer that has joined its group.
 struct Service<'a> {
     member: &'a Membership<'a>,
-    hosted: &'a HostedInstance,
     table: LeaseTable<'a>,
     /// The removals of the instance from the group, as of the last step.
     n_removals: u64,
@@ -162,8 +172,17 @@ struct Service<'a> {
     is_restarted: Arc<AtomicBool>,
     /// The last step of the client's graceful stop.
     stop: Option<ClientState>,
-    /// The ends of the topics when a broadcast service has started.
-    ends: Option<Vec<(TopicId, Offset)>>,
+    goal: Option<Goal>,
+    /// Whether it was a read model that is behind, as of the last check.
+    was_behind: bool,
+    /// When the last request for events has stopped waiting, at the latest.
+    waits_until: Duration,
+}
+
+/// The positions of a read model at the start of a round. It has to reach the ends of these topics.
+struct Goal {
+    round: CatchUpRound,
+    positions: Vec<TopicPosition>,
 }
 
 impl Service<'_> {
@@ -192,8 +211,16 @@ impl Service<'_> {
 
     /// A reply fails only if its client has disconnected.
     fn take(&mut self, request: Request, now: Duration) {
+        let Membership { instance, hosted, consumer, .. } = self.member;
+        hosted.lock_stall().note_request(now);
         match request {
             Request::Lease { terms, crash, holder, reply } => {
+                let plan = &consumer.plan;
+                let was_absent = plan.workers.is_some() && now > self.waits_until + ABSENT_AFTER;
+                if plan.is_broadcast && was_absent {
+                    instance.shared.read_models.fall_behind(now);
+                }
+                self.waits_until = now + terms.wait;
                 self.show_health(crash.as_ref(), now);
                 if crash.is_some_and(|crash| crash.is_down) {
                     let _ = reply.send(Ok(self.table.answer(None)));
@@ -203,13 +230,13 @@ impl Service<'_> {
             }
             Request::Find { number, reply } => drop(reply.send(self.table.find(number))),
             Request::Report { number, outcomes, holder, reply } => {
-                self.hosted.reported_at.send_replace(now);
+                hosted.reported_at.send_replace(now);
                 drop(reply.send(self.table.report((number, holder), outcomes, now)));
             }
             Request::Stop(state) => {
                 self.drain();
                 self.stop = Some(state);
-                self.member.instance.shared.is_draining.store(true, Ordering::Relaxed);
+                instance.shared.is_draining.store(true, Ordering::Relaxed);
             }
         }
     }
@@ -241,27 +268,28 @@ impl Service<'_> {
     }
 
     async fn check(&mut self, now: Duration) {
+        let Membership { instance, consumer, .. } = self.member;
+        let is_behind = || instance.shared.read_models.behind_since(&consumer.group).is_some();
+        let was_behind = self.was_behind || is_behind();
+        self.table.excuse_stall(now);
         self.report_crash(now).await;
-        let has_caught_up = self.table.is_catching_up && self.has_caught_up().await;
+        self.follow_catch_up().await;
         let _guard = AbortOnPanic { actor: "leases" };
         self.table.expire(now);
         self.table.release_forbidden(now);
-        if has_caught_up {
-            let Membership { instance, consumer, .. } = self.member;
-            instance
-                .shared
-                .registry
-                .change(&consumer.group, |status| status.is_catching_up = false);
-            self.table.is_catching_up = false;
+        // The client learns at once that its read model has caught up, or has fallen behind.
+        let is_behind = is_behind();
+        if is_behind != self.was_behind || is_behind != was_behind {
             self.table.end_waits(None, now);
         }
+        self.was_behind = is_behind;
     }
 
     /// If a client with workers lets a lease expire, it has crashed, and any open event may be the cause. The log must
     /// know that before these events return, so that they are delivered alone.
     async fn report_crash(&self, now: Duration) {
         let Membership { node, instance, consumer, .. } = self.member;
-        let events = self.table.crash_suspects(*self.hosted.reported_at.borrow(), now);
+        let events = self.table.crash_suspects(*self.member.hosted.reported_at.borrow(), now);
         // Without a leader, the reports of a healthy client may have failed. A client that stops blames no event.
         if events.is_empty()
             || consumer.plan.workers.is_none()
@@ -281,18 +309,18 @@ impl Service<'_> {
         }
     }
 
-    /// Whether the group has settled the events that its topics had at the first call.
-    async fn has_caught_up(&mut self) -> bool {
-        let name = self.member.consumer.group.clone();
-        let Ok(Some(group)) = self.member.node.read_state(move |state| state.group(&name)).await
-        else {
-            return false;
-        };
-        let mut subscriptions = group.subscriptions.iter();
-        let ends = self
-            .ends
-            .get_or_insert_with(|| subscriptions.clone().map(|it| (it.topic, it.end)).collect());
-        subscriptions
-            .all(|it| ends.iter().all(|&(topic, end)| topic != it.topic || end <= it.floor))
+    /// Ends the round of a read model that has caught up.
+    async fn follow_catch_up(&mut self) {
+        let Membership { node, instance, consumer, .. } = self.member;
+        let read_models = &instance.shared.read_models;
+        let Some(round) = read_models.round(&consumer.group) else { return };
+        // Without a leader, the question would hold up the requests of the client.
+        let asked = timeout(POSITIONS_TIMEOUT, catch_up::positions(node, &consumer.group));
+        let Ok(Some(positions)) = asked.await else { return };
+        self.goal.take_if(|goal| goal.round != round);
+        let goal = self.goal.get_or_insert_with(|| Goal { round, positions: positions.clone() });
+        if catch_up::has_reached(&positions, &goal.positions) {
+            read_models.end_round(&consumer.group, round);
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! It has its own id and its own PubSub actor, and reaches the leader through the [relay](crate::messages::relay).
 //! So the leader routes, limits, ejects and shows a client as it does a Rust instance, without any code for clients.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tidings_log::Identity;
@@ -26,6 +26,7 @@ use crate::messages::instance_question::{InstanceReport, Program};
 use crate::messages::relay::RelayCarrier;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::monitors::heartbeat;
+use crate::shared::client_stall::ClientStall;
 use crate::shared::running_file::RunningFile;
 use crate::shared::service_registry::{ServiceState, ServiceStatus};
 use crate::time::clock::SystemClock;
@@ -51,6 +52,7 @@ pub(crate) struct HostedInstance {
     pub(crate) handle: NodeHandle,
     /// When its client has last sent a report, for any of its services.
     pub(crate) reported_at: watch::Sender<Duration>,
+    stall: Mutex<ClientStall>,
     /// Its receiver is dropped if the instance ends first.
     is_needed: oneshot::Sender<()>,
 }
@@ -83,7 +85,17 @@ impl HostedInstance {
         info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
         let (handle, (is_needed, dropped)) = (actors.handle.clone(), oneshot::channel());
         node.core().spawn(run(node.clone(), actors, client, dropped));
-        Ok(Self { handle, reported_at: watch::Sender::default(), is_needed })
+        Ok(Self {
+            handle,
+            reported_at: watch::Sender::default(),
+            stall: Mutex::default(),
+            is_needed,
+        })
+    }
+
+    pub(crate) fn lock_stall(&self) -> MutexGuard<'_, ClientStall> {
+        // A panic of a consumer's task aborts the process.
+        self.stall.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the leader has closed it, or it has lost its credential or a group. Its client needs a new instance.
@@ -159,7 +171,7 @@ async fn refused(node: &NodeHandle, process: (NodeId, Incarnation)) {
 
 /// Tells operators how the instance is, and takes their restarts. It never returns.
 async fn send_reports(instance: &NodeHandle, client: &ClientIdentity) {
-    let works = |it: &ServiceStatus| it.shown().0 == ServiceState::Running && !it.is_catching_up;
+    let works = |it: &ServiceStatus| it.shown().0 == ServiceState::Running;
     loop {
         let is_ready = instance.shared.registry.read(|services| {
             let has = |name: &GroupName| {
@@ -167,6 +179,7 @@ async fn send_reports(instance: &NodeHandle, client: &ClientIdentity) {
             };
             !services.is_empty() && services.values().all(works) && client.services.iter().all(has)
         });
+        let is_ready = is_ready && !instance.shared.read_models.is_any_behind();
         let report =
             InstanceReport { is_ready, ..heartbeat::report(instance, client.program.clone()) };
         if let Err(error) = heartbeat::send(instance, report).await {

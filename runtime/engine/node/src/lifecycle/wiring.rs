@@ -41,13 +41,16 @@ use crate::messages::relay::Relay;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::messages::uplink::Uplink;
 use crate::monitors::blocked_handlers::BlockedHandlerMonitor;
-use crate::monitors::{leave_while_blocked, log_poison_events, recheck_damage};
+use crate::monitors::{
+    catch_up, leave_while_blocked, log_poison_events, recheck_damage, report_hangs,
+};
 use crate::service::policy::PolicyLookup;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::shared::credentials::CredentialTable;
 use crate::shared::group_table::GroupTable;
 use crate::shared::keyed_semaphore::KeyedSemaphore;
 use crate::shared::known_readers::KnownReaders;
+use crate::shared::read_models::ReadModels;
 use crate::shared::running_backups::RunningBackups;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
@@ -180,6 +183,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         wipe_within: node_parts.wipe_within,
         is_draining: AtomicBool::new(false),
         is_drained: AtomicBool::new(false),
+        read_models: ReadModels::default(),
         blockage: Mutex::default(),
         failure: watch::Sender::new(None),
     });
@@ -202,6 +206,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
     let pubsub = start_pubsub(&node_parts.pubsub_thread, actor, parts, writer).await;
     let handle = NodeHandle::new(shared, pubsub.clone(), rng.next_u64());
     start_monitors(&handle, node_parts.poison_events, policies);
+    follow_read_models(&handle, &node_parts.services);
     let supervisors = supervise_all(node_parts.services, &handle, &mut rng).await;
     NodeActors { handle, pubsub, supervisors, drain_deadline: OnceLock::new() }
 }
@@ -263,6 +268,7 @@ fn start_monitors(
     }
     shared.core.spawn(BlockedHandlerMonitor::new(shared, policies).run());
     shared.core.spawn(leave_while_blocked(handle.clone()));
+    shared.core.spawn(report_hangs(handle.clone()));
     if !poison_events.is_empty() {
         shared.core.spawn(log_poison_events(handle.clone(), poison_events));
     }
@@ -271,6 +277,16 @@ fn start_monitors(
     }
     let message = format!("{} started, version {}", shared.name, env!("CARGO_PKG_VERSION"));
     shared.note_incident(IncidentKind::NodeStarted, None, message);
+}
+
+/// All read models must count as behind before the first service starts.
+fn follow_read_models(handle: &NodeHandle, services: &[ServiceSpec]) {
+    let shared = &handle.shared;
+    for spec in services.iter().filter(|spec| spec.is_broadcast && spec.has_group()) {
+        let group = spec.group_on(shared.owner);
+        shared.read_models.begin_join(&group, shared.clock.now());
+        shared.core.spawn(catch_up::follow(handle.clone(), group));
+    }
 }
 
 /// Starts the supervisor of a service, on the user's runtime.

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use tidings_state_machine::SubscriptionView;
 use tidings_types::cell::CellSettings;
 use tidings_types::disk_share::DiskShares;
 use tidings_types::erasure::ERASED_TEXT;
@@ -26,13 +27,28 @@ pub(crate) enum Question {
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
     /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
     Wait(Wait),
-    /// The answer has the id, the ack floor and the next offset of each topic that this group of the instance reads.
+    /// The answer has a [`TopicPosition`] for each topic that this group of the instance reads.
     /// It is `null` if the instance has no such group.
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),
     /// The answer is as in [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
     Key(KeyQuery),
+}
+
+/// How far a group has come in one topic.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct TopicPosition {
+    pub(crate) topic: TopicId,
+    pub(crate) floor: Offset,
+    /// The next offset of the topic.
+    pub(crate) end: Offset,
+}
+
+impl From<&SubscriptionView> for TopicPosition {
+    fn from(subscription: &SubscriptionView) -> Self {
+        Self { topic: subscription.topic, floor: subscription.floor, end: subscription.end }
+    }
 }
 
 /// A request for the state of a key.

@@ -23,5 +23,7 @@ pub struct ServiceSummary {
     pub ignored: EventFilters,
     /// As in [`NodeWorkersInfo`](tidings_api::NodeWorkersInfo).
     pub blocked_by: Option<BlockedHandlerInfo>,
+    /// For how long a broadcast service has been catching up; `None` if it is current.
+    pub catching_up_ms: Option<u64>,
     pub undecodable: Vec<UndecodableInfo>,
 }

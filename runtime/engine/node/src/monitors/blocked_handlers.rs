@@ -6,6 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tidings_types::id::GroupId;
+use tidings_types::layout::command::PoisonEvent;
 use tidings_types::limits::HANDLER_BLOCKED_AFTER;
 use tidings_types::name::GroupName;
 use tidings_types::seam::millis;
@@ -33,6 +35,7 @@ pub(crate) struct BlockedHandlerMonitor {
 /// A worker whose handler is being polled.
 struct Poll {
     group: GroupName,
+    group_id: Option<GroupId>,
     worker: String,
     /// Workers of its service.
     n_workers: u32,
@@ -58,10 +61,6 @@ impl BlockedHandlerMonitor {
                 unanswered += POLL_INTERVAL;
             }
             let blockage = self.check(&shared, unanswered);
-            // A node still stores events, so it leaves the decision to its liveness probe.
-            if let Some(hang) = blockage.hang().filter(|_| shared.is_instance()) {
-                shared.fail(hang);
-            }
             *shared.lock_blockage() = blockage;
             drop(shared);
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -77,7 +76,7 @@ impl BlockedHandlerMonitor {
         polls.retain(|poll| HANDLER_BLOCKED_AFTER <= poll.duration);
         polls.sort_by_key(|poll| std::cmp::Reverse(poll.duration));
         let (mut groups, earlier) = (BTreeMap::new(), std::mem::take(&mut self.reported));
-        for Poll { group, worker, n_workers, inbox, duration } in polls {
+        for Poll { group, group_id, worker, n_workers, inbox, duration } in polls {
             let running = inbox.with_batches(|batches| batches.running().cloned());
             let (id, since) = ((group.clone(), worker.clone()), now.saturating_sub(duration));
             if earlier.get(&id) != Some(&since) {
@@ -104,11 +103,19 @@ impl BlockedHandlerMonitor {
                     event: format!("{}@{position}", shared.topic_text(topic)),
                     since: time_text(shared.clock.wall_ms().saturating_sub(millis(duration))),
                 },
+                events: Vec::new(),
                 n_blocked: 0,
                 are_all: false,
                 is_overdue: false,
                 all_overdue: Duration::MAX,
             });
+            let (offset, n_crashes) = (running.delivery.offset, running.delivery.n_crashes);
+            workers.events.extend(group_id.map(|group| PoisonEvent {
+                group,
+                topic,
+                offset,
+                n_crashes,
+            }));
             workers.n_blocked += 1;
             workers.are_all = workers.n_blocked == n_workers;
             workers.is_overdue |= HANDLER_BLOCKED_AFTER <= overdue;
@@ -126,6 +133,7 @@ fn polls(services: &BTreeMap<GroupName, ServiceStatus>, now: Duration) -> Vec<Po
             Some(Poll {
                 duration: inbox.blocked_for(now)?,
                 group: group.clone(),
+                group_id: service.group,
                 worker: child.name.clone(),
                 n_workers: service.n_workers,
                 inbox: Arc::clone(inbox),

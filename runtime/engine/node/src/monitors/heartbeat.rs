@@ -1,13 +1,8 @@
 //! The tasks that keep an instance in touch with the leader.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ractor::ActorStatus;
-use tidings_types::backoff::Backoff;
-use tidings_types::id::TopicId;
-use tidings_types::name::GroupName;
-use tidings_types::offset::Offset;
 use tidings_types::seam::millis;
 use tokio::join;
 use tokio::time::sleep;
@@ -20,7 +15,6 @@ use crate::messages::instance_question::{InstanceReport, Program, Question, Repo
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 /// Until the instance is ready, it reports more often, so that operators see it soon.
 pub(crate) const STARTING_INTERVAL: Duration = Duration::from_millis(200);
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs until the instance stops.
 pub(crate) async fn run(instance: NodeHandle, program: Program) {
@@ -74,32 +68,5 @@ pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport 
         publishers: shared.topics.publishers(),
         last_error: shared.last_error(),
         erased_at_ms: shared.erased_at_ms(),
-    }
-}
-
-/// Waits until a broadcast service has settled the events from before its start. Until then, the routes of the
-/// instance would answer from an incomplete read model.
-pub(crate) async fn await_catch_up(instance: NodeHandle, group: GroupName) {
-    let (question, mut ends) = (Question::Positions(group.clone()), None);
-    let mut backoff = Backoff::new(RETRY_INTERVAL, STARTING_INTERVAL);
-    while instance.commands.pubsub.get_status() < ActorStatus::Stopping {
-        if let Ok(Some(positions)) =
-            instance.ask::<Option<Vec<(TopicId, Offset, Offset)>>>(&question).await
-        {
-            // The topics of a pattern come and go.
-            let ends = ends.get_or_insert_with(|| {
-                positions.iter().map(|&(topic, _, end)| (topic, end)).collect::<BTreeMap<_, _>>()
-            });
-            if positions
-                .iter()
-                .all(|(topic, floor, _)| ends.get(topic).is_none_or(|end| end <= floor))
-            {
-                return instance
-                    .shared
-                    .registry
-                    .change(&group, |status| status.is_catching_up = false);
-            }
-        }
-        sleep(backoff.next_delay()).await;
     }
 }

@@ -5,7 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidings_types::limits::{HANDLER_BLOCKED_AFTER, SERVICE_HANGS_AFTER, SERVICES_SILENT_MAX};
+use tidings_types::layout::command::PoisonEvent;
+use tidings_types::limits::{
+    HANDLER_BLOCKED_AFTER, HUNG_EVENTS_MAX, SERVICE_HANGS_AFTER, SERVICES_SILENT_MAX,
+};
 use tidings_types::name::GroupName;
 
 use tidings_api::BlockedHandlerInfo;
@@ -30,6 +33,8 @@ pub(crate) struct Blockage {
 pub(crate) struct BlockedWorkers {
     /// The handler that has blocked longest.
     pub(crate) longest: BlockedHandlerInfo,
+    /// The events of the blocked handlers, the longest first.
+    pub(crate) events: Vec<PoisonEvent>,
     pub(crate) n_blocked: u32,
     /// Whether all workers of the service block their threads.
     pub(crate) are_all: bool,
@@ -60,10 +65,20 @@ impl Blockage {
 
     /// A handler that is still within its timeout may only be slow, and so may code outside of handlers.
     pub(crate) fn hang(&self) -> Option<ServiceFailure> {
-        let (group, _) = self.groups.iter().find(|(group, workers)| {
-            SERVICE_HANGS_AFTER <= workers.all_overdue.min(self.blocked_for(group))
-        })?;
+        let (group, _) = self.hanging().next()?;
         Some(ServiceFailure::Hangs { group: group.to_string() })
+    }
+
+    /// The events whose handlers have caused the [hang](Self::hang).
+    pub(crate) fn hung_events(&self) -> Vec<PoisonEvent> {
+        let events = self.hanging().flat_map(|(_, workers)| &workers.events);
+        events.take(HUNG_EVENTS_MAX).copied().collect()
+    }
+
+    fn hanging(&self) -> impl Iterator<Item = (&GroupName, &BlockedWorkers)> {
+        self.groups.iter().filter(|(group, workers)| {
+            workers.all_overdue.min(self.blocked_for(group)) >= SERVICE_HANGS_AFTER
+        })
     }
 
     pub(crate) fn blocked_by(&self, group: &GroupName) -> Option<BlockedHandlerInfo> {
@@ -121,8 +136,14 @@ mod tests {
         let hangs = |silent, are_all, all_overdue| {
             let [worker, event, since] = Default::default();
             let longest = BlockedHandlerInfo { worker, event, since };
-            let workers =
-                BlockedWorkers { longest, n_blocked: 1, are_all, is_overdue: true, all_overdue };
+            let workers = BlockedWorkers {
+                longest,
+                events: Vec::new(),
+                n_blocked: 1,
+                are_all,
+                is_overdue: true,
+                all_overdue,
+            };
             let groups = [(GroupName::new("mail").unwrap(), workers)].into();
             Blockage { silent, groups }.hang().is_some()
         };

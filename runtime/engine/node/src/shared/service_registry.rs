@@ -94,8 +94,6 @@ pub(crate) struct ServiceStatus {
     pub(crate) group: Option<GroupId>,
     /// Its workers run, but the cluster does not let it back into its group: the state that operators see, and why.
     pub(crate) exclusion: Option<(ServiceState, String)>,
-    /// A broadcast service of an instance has not handled the events from before its start yet.
-    pub(crate) is_catching_up: bool,
     pub(crate) n_workers: u32,
     pub(crate) n_restarts: u64,
     pub(crate) strategy: Strategy,
@@ -118,7 +116,6 @@ impl ServiceStatus {
             reason,
             group: None,
             exclusion: None,
-            is_catching_up: false,
             n_workers,
             n_restarts: 0,
             strategy,

@@ -48,6 +48,7 @@ pub enum IncidentKind {
     NodeUnreachable,
     NodeReachable,
     InstanceLost,
+    EventIsolated,
     EventsMissed,
 }
 
@@ -66,6 +67,7 @@ impl IncidentKind {
             Self::NodeUnreachable => "node_unreachable",
             Self::NodeReachable => "node_reachable",
             Self::InstanceLost => "instance_lost",
+            Self::EventIsolated => "event_isolated",
             Self::EventsMissed => "events_missed",
         }
     }

@@ -87,6 +87,7 @@ impl Admin {
             end: None,
             lag,
             retrying: 0,
+            missing: 0,
         })
     }
 

@@ -56,6 +56,24 @@ struct Seek {
     keeps_state: bool,
 }
 
+/// The compacted and erased events from the target of a seek on.
+#[derive(Clone, Copy, Debug)]
+struct GapsAhead {
+    /// The gaps below the ack floor of the group.
+    n_settled: u64,
+    n_unsettled: u64,
+}
+
+impl GapsAhead {
+    fn add_to(self, seek: SeekInfo) -> SeekInfo {
+        SeekInfo {
+            redelivers: seek.redelivers.saturating_sub(self.n_settled),
+            missing: self.n_settled + self.n_unsettled,
+            ..seek
+        }
+    }
+}
+
 impl Admin {
     /// Moves a group's position on a topic. Earlier events are marked settled, later events are
     /// redelivered.
@@ -109,31 +127,44 @@ impl Admin {
         dry_run: bool,
     ) -> Result<ResetInfo, SeekError> {
         let (group, preview) = self.preview_reset(name).await?;
+        // Counting can read many events, so it comes before delivery is on hold.
+        let topics = self.reset_topics(name).await?;
         if dry_run {
-            return Ok(ResetInfo { dry_run, ..preview });
+            return Ok(ResetInfo { topics, dry_run, ..preview });
         }
         let (admin, name) = (Arc::clone(self), name.clone());
         self.run_to_end(async move {
             let _hold = admin.hold_delivery(group, &name).await?;
             let (_, done) = admin.preview_reset(&name).await?;
             admin.node.run(Command::ResetState { group }).await.map_err(FindError::from)?;
-            Ok(done)
+            Ok(ResetInfo { topics, ..done })
         })
         .await
     }
 
     async fn run_seek(self: &Arc<Self>, seek: Seek, dry_run: bool) -> Result<SeekInfo, SeekError> {
         let context = self.context(&seek).await?;
+        let to = self.offset_of(context, &seek.topic, seek.to).await?;
+        // Counting can read many events, so it comes before delivery is on hold.
+        let gaps = self.count_gaps(context, to).await?;
         // A seek that needs the consent of the operator is refused before it interrupts delivery.
         if dry_run || context.is_stateful {
-            let to = self.offset_of(context, &seek.topic, seek.to).await?;
             let (preview, _) = self.preview(context, &seek, to).await?;
             if dry_run {
-                return Ok(SeekInfo { dry_run, ..preview });
+                return Ok(gaps.add_to(SeekInfo { dry_run, ..preview }));
             }
         }
         let admin = Arc::clone(self);
-        self.run_to_end(async move { admin.seek_now(context.group, &seek).await }).await
+        let done = self.run_to_end(async move { admin.seek_now(context.group, &seek).await });
+        Ok(gaps.add_to(done.await?))
+    }
+
+    async fn count_gaps(&self, context: SeekContext, to: Offset) -> Result<GapsAhead, FindError> {
+        let floor = context.ack_floor.max(to);
+        Ok(GapsAhead {
+            n_settled: self.reader.count_gaps(context.topic, to..floor).await?,
+            n_unsettled: self.reader.count_gaps(context.topic, floor..context.end).await?,
+        })
     }
 
     /// Runs a task, so that delivery stays on hold until its command is applied.
@@ -238,8 +269,17 @@ impl Admin {
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
         let (topic, from, to) = (seek.topic.to_string(), ack_floor.get(), to.get());
-        let dry_run = false;
-        Ok((SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run }, count))
+        let info = SeekInfo {
+            topic,
+            from,
+            to,
+            redelivers,
+            skips,
+            missing: 0,
+            discards_dead_letters,
+            dry_run: false,
+        };
+        Ok((info, count))
     }
 
     async fn preview_reset(&self, name: &GroupName) -> Result<(GroupId, ResetInfo), SeekError> {
@@ -251,24 +291,35 @@ impl Admin {
         if self.node.read_state(query).await.map_err(FindError::from)? {
             return Err(SeekError::HandlesOwnEvents { group: name.to_string() });
         }
+        let info = ResetInfo {
+            deletes_keys: totals.n_keys,
+            discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
+            topics: Vec::new(),
+            dry_run: false,
+        };
+        Ok((group.id, info))
+    }
+
+    /// The events from which a reset would build the state, and the events that it would lack.
+    async fn reset_topics(&self, name: &GroupName) -> Result<Vec<ResetTopicInfo>, FindError> {
+        let group = self.find_group(name).await?;
         let ids: Vec<_> = group.subscriptions.iter().map(|it| it.topic).collect();
         let query = move |state: &StateMachine| {
             ids.into_iter().filter_map(|id| state.topic(id)).collect::<Vec<_>>()
         };
-        let topics = self.node.read_state(query).await.map_err(FindError::from)?;
-        let topics = topics.iter().filter(|topic| !group.name.is_timer_topic(&topic.name));
-        let topics = topics.map(|topic| ResetTopicInfo {
-            topic: topic.name.to_string(),
-            delivers: topic.end.since(topic.start),
-            missing: topic.start.get(),
-        });
-        let info = ResetInfo {
-            deletes_keys: totals.n_keys,
-            discards_dead_letters: (group.n_dead + group.n_redriven) as u64,
-            topics: topics.collect(),
-            dry_run: false,
-        };
-        Ok((group.id, info))
+        let mut infos = Vec::new();
+        for topic in self.node.read_state(query).await? {
+            if group.name.is_timer_topic(&topic.name) {
+                continue;
+            }
+            let n_gaps = self.reader.count_gaps(topic.id, topic.start..topic.end).await?;
+            infos.push(ResetTopicInfo {
+                topic: topic.name.to_string(),
+                delivers: topic.end.since(topic.start).saturating_sub(n_gaps),
+                missing: topic.start.get() + n_gaps,
+            });
+        }
+        Ok(infos)
     }
 
     /// Puts delivery to a group on hold, and waits until none of its events is in flight. A successful seek resumes

@@ -50,6 +50,7 @@ impl GroupProblems<'_> {
             problems.extend(self.failing_member(member));
             problems.extend(self.flapping_member(member));
         }
+        problems.extend(self.read_model_behind());
         problems.extend(self.undecodable());
         problems.extend(self.reading_limit());
         problems.extend(self.unread_topics());
@@ -145,6 +146,24 @@ impl GroupProblems<'_> {
             problem.command = dead_letter_command(name, event);
         }
         problem
+    }
+
+    /// A broadcast service takes long to catch up, and holds up the other services of its process.
+    fn read_model_behind(&self) -> Option<ProblemInfo> {
+        let GroupInfo { service, workers_by_node, last_error, .. } = self.group;
+        let is_late =
+            |place: &&NodeWorkersInfo| place.catching_up_ms.is_some_and(|ms| ms > BEHIND_MS);
+        let node = &workers_by_node.iter().find(is_late)?.node;
+        let title = format!("{service} has not caught up on {node}");
+        let detail = format!(
+            "{} The other services of {node} take no events until then, because they could decide on outdated data.",
+            self.pending()
+        );
+        Some(ProblemInfo {
+            node: Some(node.clone()),
+            error: last_error.clone(),
+            ..self.problem(3, "read_model_behind", title, detail)
+        })
     }
 
     /// The problem of one node while other nodes handle the events.

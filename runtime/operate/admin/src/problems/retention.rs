@@ -33,7 +33,7 @@ pub(crate) fn missed(incident: IncidentInfo, group: &GroupInfo) -> ProblemInfo {
     ProblemInfo {
         detail: format!(
             "{}. If it builds its state from all events, that state is incomplete: keep the topic with \
-             `tidings topic set TOPIC --age forever`.",
+             `tidings topic set TOPIC --age forever`, and do not compact it.",
             incident.message
         ),
         since: Some(incident.time),

@@ -207,6 +207,7 @@ fn checked_service(service: &ServiceSummary) -> ServiceSummary {
         handled: service.handled.as_ref().map(filters),
         ignored: filters(&service.ignored),
         blocked_by: service.blocked_by.as_ref().filter(is_event).map(blocked),
+        catching_up_ms: service.catching_up_ms,
         undecodable: service.undecodable.iter().take(GROUP_TYPES_MAX).map(undecodable).collect(),
     }
 }

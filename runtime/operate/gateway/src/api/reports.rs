@@ -150,6 +150,10 @@ fn check_fields(
             "only a retry can have delay_ms",
         ),
         (
+            body.outcome == OutcomeKind::Overdue && plan.workers.is_none(),
+            "the outcome overdue needs plan.workers",
+        ),
+        (
             has_effects && body.outcome != OutcomeKind::Ack,
             "only an ack can have emit, reply, state or timers",
         ),
@@ -188,6 +192,7 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
         (OutcomeKind::UnreadableState, _) => Outcome::UnreadableState(error()),
         (OutcomeKind::Unavailable, _) => Outcome::Unavailable(error()),
         (OutcomeKind::Release, _) => Outcome::Release,
+        (OutcomeKind::Overdue, _) => Outcome::Overdue,
     }
 }
 

@@ -21,6 +21,7 @@ mod ignored;
 mod pausing;
 mod projection;
 mod reactions;
+mod read_models;
 mod scheduled;
 mod supervision;
 mod unattended;

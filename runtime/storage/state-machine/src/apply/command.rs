@@ -414,6 +414,7 @@ fn subscribe(
         has_changed |= is_new;
         let n_events = if start == GroupStart::Replay { floor.get() } else { n_skipped };
         if start != GroupStart::Now && 0 < n_events {
+            found.missing_mut(topic).n_deleted = n_events;
             missed.push(Effect::Missed { group, topic, n_events });
         }
         if start == GroupStart::Replay && (was_left || !is_new) {

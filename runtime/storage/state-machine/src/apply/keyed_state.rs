@@ -187,6 +187,10 @@ pub(super) fn reset_state(
         found.dead_letters.settle(topic, Offset::ZERO..retained.end, quota);
         let to = if topic == timer_topic { retained.end } else { retained.start };
         found.seek((topic, to), topics, quota).expect("the offset exists");
+        if topic != timer_topic && to > Offset::ZERO {
+            found.missing_mut(topic).n_deleted = to.get();
+            effects.push(Effect::Missed { group, topic, n_events: to.get() });
+        }
         effects.extend(forget_topic((group, &mut found.dead_letters), topic, *applied));
     }
     found.state = Some(StateTotals::default());

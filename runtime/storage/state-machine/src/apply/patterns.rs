@@ -225,6 +225,7 @@ fn apply_change(
         if topic <= found.last_old_topic && !found.left_topics.contains_key(&topic) {
             found.subscribe(topic, events.end);
         } else if let n_events @ 1.. = found.subscribe(topic, events.start) {
+            found.missing_mut(topic).n_deleted = n_events;
             effects.push(Effect::Missed { group, topic, n_events });
         }
     }

@@ -58,6 +58,7 @@ fn lose_events(
         found.settle(topic, range.start..range.start.plus(range.len.into()), quota);
         effects.push(Effect::Settled { group, topic, range, dead: false });
     }
+    found.missing_mut(topic).n_deleted += n_events;
     effects.push(Effect::Lost { group, topic, n_events });
 }
 

@@ -250,6 +250,14 @@ fn show(group: &GroupInfo) -> String {
         "\n\n{}",
         table(&SUBSCRIPTION_HEADER, group.subscriptions.iter().map(subscription))
     ));
+    for SubscriptionInfo { topic, missing, .. } in &group.subscriptions {
+        if *missing > 0 {
+            let events = count_noun(*missing, "event");
+            text.push_str(&format!(
+                "\n{topic}: retention, compaction or erasure removed {events} before the group got there"
+            ));
+        }
+    }
     [vec![text], group_text::details(group)].concat().join("\n\n")
 }
 

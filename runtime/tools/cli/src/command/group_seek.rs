@@ -57,9 +57,9 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
         let events = count_noun(*delivers, "event");
         text.push_str(&format!("\n{topic}: {events} {will} be delivered, and can emit again"));
         if 0 < *missing {
-            let events = count_noun(*missing, "earlier event");
+            let events = count_noun(*missing, "event");
             text.push_str(&format!(
-                "; retention has deleted {events}, which the state {will} lack"
+                "; retention, compaction or erasure has removed {events}, which the state {will} lack"
             ));
         }
     }
@@ -70,12 +70,17 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
 }
 
 fn describe_seek(group: &str, seek: &SeekInfo) -> String {
-    let SeekInfo { topic, from, to, redelivers, skips, discards_dead_letters, dry_run } = seek;
+    let SeekInfo { topic, from, to, redelivers, skips, missing, discards_dead_letters, dry_run } =
+        seek;
     let (moves, will) = if *dry_run { ("would move", "would") } else { ("moves", "will") };
     let again = count_noun(*redelivers, "settled event");
     let left_out = count_noun(*skips, "event");
     let mut text = format!("{group} {moves} from {topic}@{from} to {topic}@{to}");
     text.push_str(&format!("\n{again} {will} be redelivered, {left_out} {will} be skipped"));
+    if *missing > 0 {
+        let events = count_noun(*missing, "event");
+        text.push_str(&format!("\n{events} {will} be missing, because of compaction or erasure"));
+    }
     if *discards_dead_letters > 0 {
         let dead_letters = count_noun(*discards_dead_letters, "dead letter");
         text.push_str(&format!(

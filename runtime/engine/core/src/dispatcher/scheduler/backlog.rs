@@ -65,7 +65,7 @@ impl Scheduler {
             Queue::Paused => WaitReason::Operator,
             Queue::StateLimit => WaitReason::StateLimit,
             Queue::GivenUp if is_quota_full => WaitReason::DeadLetterQuota,
-            Queue::PoisonEvent => WaitReason::PoisonEvent,
+            Queue::PoisonEvent | Queue::Isolation => WaitReason::PoisonEvent,
             Queue::Breaker(it) => {
                 WaitReason::CircuitBreaker { event_type: self.breaker_names.name(it).to_owned() }
             }

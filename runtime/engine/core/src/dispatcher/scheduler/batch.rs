@@ -74,7 +74,8 @@ impl Scheduler {
     }
 
     fn is_any_ready(&self) -> bool {
-        self.table.queues().has_ready(Queue::Ready(AttemptKind::First)..)
+        let queues = self.table.queues();
+        queues.has_ready(Queue::Ready(AttemptKind::First)..) || !queues.is_empty(Queue::Isolation)
     }
 
     /// A worker runs one call at a time, so the concurrency is the number of batches.
@@ -150,6 +151,18 @@ impl Scheduler {
         if matches!(size, BatchSize::Fixed(_)) {
             self.filling.since_ms = None;
         }
+        batch.ids
+    }
+
+    /// Takes an event that waits for its isolation as a batch of its own, and marks it as in flight.
+    pub(in crate::dispatcher) fn take_isolated(
+        &mut self,
+        member: MemberIdx,
+        id: TrackedId,
+    ) -> Vec<TrackedId> {
+        let mut batch = self.open_batch(BatchSize::Adaptive { n_events: 1, n_with_last_key: 1 });
+        self.take_events((member, self.get(id).key), &mut batch);
+        self.count_delivered(batch.ids.len(), batch.n_bytes);
         batch.ids
     }
 

@@ -112,6 +112,7 @@ impl Scheduler {
         // again. Another member must not have handled later events of the key by then.
         if found.has_uncommitted() {
             let may_stay = restriction.is_none_or(|it| self.types.is_accepted_by(it, found.member))
+                && !self.needs_isolation(id)
                 && self.may_stay(id, found.member);
             return at(Queue::ReadyAt(found.member), rank).filter(|_| may_stay);
         }
@@ -122,6 +123,7 @@ impl Scheduler {
             _ if self.rows.is_some() && self.row_of(id).is_none() => {
                 return at(Queue::Row(restriction), rank);
             }
+            _ if self.needs_isolation(id) => return at(Queue::Isolation, order),
             (Some(it), None) => return at(Queue::ReadyFor(it), rank),
             (_, Some(route)) => Queue::Routed(kind, route),
             (None, None) => Queue::Ready(kind),
@@ -165,8 +167,10 @@ impl Scheduler {
         {
             return at(Queue::Breaker(breaker), failure.0);
         }
-        // An event that was running in only few crashes is probably harmless, so it goes first.
-        let rank = u64::from(n_crashes.min(u8::MAX.into())) << CRASHES_SHIFT | order;
+        // A process that has just restarted is idle, which is the best time for an isolation. Of the other events,
+        // those that were running in few crashes are probably harmless, so they go first.
+        let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
+        let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
         at(Queue::PoisonEvent, rank)
             .filter(|_| 0 < n_crashes && !self.poison_events.contains_key(&id))
     }
@@ -328,7 +332,7 @@ impl Scheduler {
     ///
     /// When a process is killed, all events that it runs become possible poison events. So up to
     /// `n_at_once` events with one crash have their turn together. From its second crash on, an
-    /// event runs alone.
+    /// event has the turn alone.
     pub(in crate::dispatcher) fn open_poison_event_gate(
         &mut self,
         may_start: bool,
@@ -359,6 +363,27 @@ impl Scheduler {
 
     pub(super) fn start_poison_event(&mut self, id: TrackedId) {
         self.poison_events.insert(id, self.now_ms + millis(POISON_EVENT_ALONE_MAX));
+    }
+
+    /// Lets an event that has its turn keep it until this time.
+    pub(in crate::dispatcher) fn extend_turn(&mut self, id: TrackedId, until_ms: u64) {
+        self.poison_events.entry(id).and_modify(|end_ms| *end_ms = until_ms);
+    }
+
+    pub(in crate::dispatcher) fn needs_isolation(&self, id: TrackedId) -> bool {
+        self.get(id).history().is_some_and(EventHistory::needs_isolation)
+    }
+
+    /// The event that has passed all gates, and waits for a process of its own.
+    pub(in crate::dispatcher) fn awaiting_isolation(&mut self) -> Option<TrackedId> {
+        loop {
+            let (_, key) = self.table.queues().first(Queue::Isolation)?;
+            // A gate may have closed since the key came here.
+            self.place(key);
+            if self.table.key(key).place().is_some_and(|it| it.queue == Queue::Isolation) {
+                return self.table.key(key).first();
+            }
+        }
     }
 
     /// Whether a possible poison event of this group has its turn.

@@ -92,6 +92,17 @@ impl Scheduler {
         }
     }
 
+    /// The members that may get an event which waits for its isolation.
+    pub(in crate::dispatcher) fn suitable_members(&self, id: TrackedId) -> Vec<MemberIdx> {
+        let topic = self.get(id).topic;
+        let restriction = self.payload(id).and_then(|event| self.types.restriction(topic, event));
+        let members = self.candidates.iter().map(|candidate| candidate.member);
+        members
+            .filter(|&member| restriction.is_none_or(|it| self.types.is_accepted_by(it, member)))
+            .filter(|&member| self.may_stay(id, member))
+            .collect()
+    }
+
     /// Whether an event may stay at the member that has handled the earlier events of its key.
     pub(super) fn may_stay(&self, id: TrackedId, member: MemberIdx) -> bool {
         self.route(id).is_none_or(|route| self.suits_best(member, route))

@@ -14,7 +14,7 @@ use tidings_types::name::{GroupName, TopicName};
 
 use crate::handle::keyed_state::{KeyLookup, ReadStateError};
 use crate::messages::instance_question::{
-    ClusterView, InstanceReport, Question, ReportAnswer, VisibleTopic,
+    ClusterView, InstanceReport, Question, ReportAnswer, TopicPosition, VisibleTopic,
 };
 use crate::messages::waiters::{Goal, Wait, WaitEnd};
 use crate::shared::Shared;
@@ -62,13 +62,8 @@ pub(crate) fn answer(
         }
         Question::Positions(group) => {
             let group = state.group(&group).filter(|_| permissions.may_join(&group));
-            let positions = group.map(|group| {
-                group
-                    .subscriptions
-                    .iter()
-                    .map(|it| (it.topic, it.floor, it.end))
-                    .collect::<Vec<_>>()
-            });
+            let positions: Option<Vec<_>> =
+                group.map(|group| group.subscriptions.iter().map(TopicPosition::from).collect());
             json!(positions)
         }
         Question::ServedElsewhere(mut groups) => {

@@ -1,7 +1,7 @@
 //! Applies notes of the process to the node's names, metrics and log lines, and to its observer.
 
 use tidings_core::worker_batches::{BatchReport, DeliveryResult};
-use tidings_core::{Leader, Note};
+use tidings_core::{Leader, Note, Notice};
 use tidings_state_machine::StateMachine;
 use tidings_types::effect::Effect;
 use tidings_types::id::{GroupId, TopicId};
@@ -30,9 +30,20 @@ impl Shared {
             }
             Note::Applied(effects) => self.handle_effects(effects),
             Note::TopicNamed(topic, name) => self.topics.insert_read_only(name.clone(), *topic),
+            &Note::Delivery(Notice::Isolating { group, member, topic, offset }) => {
+                let group = self.groups.name_of(group);
+                let event = format!("{}@{}", self.topic_text(topic), offset.get());
+                warn!(group, %member, event, "the event was running in two crashes; it runs alone");
+                let message = format!(
+                    "{member} takes no other events until {event} has run there alone, because that event was \
+                     running in two crashes"
+                );
+                self.note_incident(IncidentKind::EventIsolated, Some(&group), message);
+            }
             Note::SnapshotInstalled | Note::Delivery(_) => {}
             &Note::RemovedFromGroup(group) => {
                 self.groups.count_removal(group);
+                self.read_models.fall_behind(self.clock.now());
                 warn!(group = self.groups.name_of(group), "removed from the group; rejoining");
             }
             &Note::Rejoined(group) => self.registry.set_exclusion(group, None),
@@ -173,6 +184,13 @@ impl Shared {
                 }
                 &Effect::Missed { group, topic, n_events } => {
                     self.note_missed(group, topic, n_events)
+                }
+                &Effect::MissedCompacted { group, topic } => {
+                    let (group, topic) = (self.groups.name_of(group), self.topic_text(topic));
+                    warn!(group, topic, "the group skips events that compaction has removed");
+                    let message =
+                        format!("{group} skips the events of {topic} that compaction has removed");
+                    self.note_incident(IncidentKind::EventsMissed, Some(&group), message);
                 }
                 _ => {}
             }

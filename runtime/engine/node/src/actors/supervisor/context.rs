@@ -19,7 +19,6 @@ use crate::handle::reader::FORGET_SEARCH_BYTES;
 use crate::messages::report_sender::ReportSender;
 use crate::messages::to_pubsub::ToPubSub;
 use crate::messages::worker_inbox::WorkerInbox;
-use crate::monitors::heartbeat;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
 use crate::service::worker_events::WorkerParts;
 use crate::shared::Shared;
@@ -67,6 +66,9 @@ pub(crate) async fn join_group(
     // The settings of a node say what its bridges send. Events that they no longer name must not wait for another node.
     let is_sending_bridge = spec.bridge.is_some() && spec.declaration.handled.is_some();
     let ServiceSpec { topics, start, is_broadcast, declaration, schemas, source, .. } = spec;
+    if is_broadcast {
+        node.shared.read_models.begin_join(&name, node.shared.clock.now());
+    }
     let handled = declaration.handled.clone().unwrap_or_default();
     let create =
         |types| Command::CreateGroup { name: name.clone(), topics: topics.clone(), start, types };
@@ -99,9 +101,7 @@ pub(crate) async fn join_group(
         source.start(node, group).await?;
     }
     node.commands.join_group(group, declaration).await?;
-    if node.shared.is_instance() && is_broadcast {
-        node.core().spawn(heartbeat::await_catch_up(node.clone(), name));
-    }
+    node.shared.read_models.end_join(&name);
     Ok(Some(group))
 }
 

@@ -1,5 +1,8 @@
 //! A compacted topic on a whole node: its size, its readers, and the groups that replay it.
 
+use tidings_admin::SeekTo;
+use tidings_types::name::GroupName;
+
 use super::*;
 
 /// Its state has the numbers of a key.
@@ -56,5 +59,24 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     assert_eq!(journal.all().iter().map(|seen| seen.1).collect::<Vec<_>>(), [199, 199]);
     assert_eq!(node.state::<Lister>("bob").await, Some(vec![199]));
     let problems = node.admin().overview().await.unwrap().problems;
-    assert!(problems.iter().all(|it| !it.kind.starts_with("events_")), "{problems:?}");
+    let missed = problems.iter().filter(|it| it.kind.starts_with("events_"));
+    // A group without state wants only the newest event of each key.
+    assert_eq!(Vec::from_iter(missed.map(|it| it.group.as_deref())), [Some("lister")]);
+
+    // The status of a group, a reset and a seek must all count the gaps.
+    let (lister, broken) = (GroupName::new("lister").unwrap(), GroupName::new("broken").unwrap());
+    let n_missing = async |group: &GroupName| {
+        let subscriptions = node.admin().group(group).await.unwrap().subscriptions;
+        subscriptions.iter().map(|it| it.missing).sum::<u64>()
+    };
+    assert_eq!((n_missing(&lister).await, n_missing(&broken).await), (198, 198));
+    for dry_run in [true, false] {
+        let reset = node.admin().reset_state(&lister, dry_run).await.unwrap();
+        assert_eq!((reset.topics[0].delivers, reset.topics[0].missing), (2, 198));
+        let to = SeekTo::Offset(Offset::new(150));
+        let seek = node.admin().seek(&broken, &topic, to, dry_run).await.unwrap();
+        assert_eq!((seek.redelivers, seek.missing), (1, 49));
+    }
+    node.wait_until_settled("lister").await;
+    assert_eq!(n_missing(&lister).await, 198);
 }

@@ -1,0 +1,72 @@
+//! Follows a read model of this process until it has caught up.
+
+use std::time::Duration;
+
+use ractor::ActorStatus;
+use tidings_core::Input;
+use tidings_types::backoff::Backoff;
+use tidings_types::name::GroupName;
+use tokio::time::{sleep, timeout};
+
+use crate::handle::NodeHandle;
+use crate::messages::instance_question::{Question, TopicPosition};
+use crate::shared::read_models::CatchUpRound;
+
+/// The pauses between two looks at the position of the group.
+const POLL_MIN: Duration = Duration::from_millis(5);
+const POLL_MAX: Duration = Duration::from_millis(200);
+/// How often the task looks whether the process has stopped, while the read model is current.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs until the process stops.
+pub(crate) async fn follow(process: NodeHandle, group: GroupName) {
+    let read_models = &process.shared.read_models;
+    while is_running(&process) {
+        if let Ok(round) = timeout(STOP_CHECK_INTERVAL, read_models.next_round(&group)).await {
+            catch_up(&process, &group, round).await;
+        }
+    }
+}
+
+/// Whether a group has settled the events that its topics had at an earlier look. The topics of a pattern come and go.
+pub(crate) fn has_reached(positions: &[TopicPosition], earlier: &[TopicPosition]) -> bool {
+    earlier.iter().all(|goal| {
+        let position = positions.iter().find(|position| position.topic == goal.topic);
+        position.is_none_or(|position| position.floor >= goal.end)
+    })
+}
+
+async fn catch_up(process: &NodeHandle, group: &GroupName, round: CatchUpRound) {
+    let read_models = &process.shared.read_models;
+    let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
+    let mut goal = None;
+    while is_running(process) && read_models.round(group) == Some(round) {
+        if let Some(positions) = positions(process, group).await
+            && has_reached(&positions, goal.get_or_insert_with(|| positions.clone()))
+        {
+            read_models.end_round(group, round);
+            // The PubSub actor looks at the read models with its next message.
+            process.commands.tell(Input::Wake);
+            return;
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+/// The positions of a group as the leader has them. `None` without a leader, or if the group is deleted.
+pub(crate) async fn positions(
+    process: &NodeHandle,
+    group: &GroupName,
+) -> Option<Vec<TopicPosition>> {
+    let name = group.clone();
+    if process.shared.is_instance() {
+        return process.ask(&Question::Positions(name)).await.ok()?;
+    }
+    process.catch_up().await.ok()?;
+    let found = process.read_state(move |state| state.group(&name)).await.ok()??;
+    Some(found.subscriptions.iter().map(TopicPosition::from).collect())
+}
+
+fn is_running(process: &NodeHandle) -> bool {
+    process.commands.pubsub.get_status() < ActorStatus::Stopping
+}

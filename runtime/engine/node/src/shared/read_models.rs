@@ -1,0 +1,134 @@
+//! Which broadcast services of this process are behind. Meanwhile, its other services take no events.
+//!
+//! A read model is behind from its start, and again whenever it may have missed events: after a restart of its service,
+//! while none of its workers stays up, and after the process was removed from a group. It has caught up once its group
+//! has settled the events that its topics had after that.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tidings_types::name::GroupName;
+use tokio::sync::watch;
+
+/// The read models of one process, by group.
+#[derive(Debug, Default)]
+pub(crate) struct ReadModels {
+    models: watch::Sender<BTreeMap<GroupName, ReadModel>>,
+    /// The PubSub actor reads it for each message.
+    is_any_behind: AtomicBool,
+}
+
+/// One attempt of a read model to catch up. It no longer counts once the read model has fallen behind again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CatchUpRound(u64);
+
+#[derive(Debug, Default)]
+struct ReadModel {
+    /// Monotonic time; `None` once it has caught up.
+    behind_since: Option<Duration>,
+    round: CatchUpRound,
+    /// The position of its group says nothing yet, because the join may move it back.
+    is_joining: bool,
+    /// None of its workers stays up.
+    is_down: bool,
+}
+
+impl ReadModel {
+    fn fall_behind(&mut self, now: Duration) {
+        self.behind_since.get_or_insert(now);
+        self.round.0 += 1;
+    }
+
+    fn current_round(&self) -> Option<CatchUpRound> {
+        let can_catch_up = self.behind_since.is_some() && !self.is_joining && !self.is_down;
+        can_catch_up.then_some(self.round)
+    }
+}
+
+impl ReadModels {
+    /// A broadcast service is about to join its group, for the first time or again.
+    pub(crate) fn begin_join(&self, group: &GroupName, now: Duration) {
+        self.change(|models| {
+            let model = models.entry(group.clone()).or_default();
+            model.is_joining = true;
+            model.fall_behind(now);
+        });
+    }
+
+    pub(crate) fn end_join(&self, group: &GroupName) {
+        self.change_one(group, |model| model.is_joining = false);
+    }
+
+    pub(crate) fn set_down(&self, group: &GroupName, is_down: bool, now: Duration) {
+        self.change_one(group, |model| {
+            if model.is_down != is_down {
+                model.is_down = is_down;
+                model.fall_behind(now);
+            }
+        });
+    }
+
+    /// The process was out of reach, so each read model may have missed events.
+    pub(crate) fn fall_behind(&self, now: Duration) {
+        self.change(|models| models.values_mut().for_each(|model| model.fall_behind(now)));
+    }
+
+    pub(crate) fn end_round(&self, group: &GroupName, round: CatchUpRound) {
+        self.change_one(group, |model| {
+            if model.current_round() == Some(round) {
+                model.behind_since = None;
+            }
+        });
+    }
+
+    pub(crate) fn remove(&self, group: &GroupName) {
+        self.change(|models| models.retain(|name, _| name != group));
+    }
+
+    /// `None` if the read model has caught up, or cannot begin to.
+    pub(crate) fn round(&self, group: &GroupName) -> Option<CatchUpRound> {
+        self.models.borrow().get(group)?.current_round()
+    }
+
+    /// Waits until the read model can begin to catch up.
+    pub(crate) async fn next_round(&self, group: &GroupName) -> CatchUpRound {
+        let mut changes = self.models.subscribe();
+        loop {
+            if let Some(round) = self.round(group) {
+                return round;
+            }
+            changes.changed().await.expect("this value has the sender");
+        }
+    }
+
+    /// The monotonic time since which a read model is behind. `None` for all other groups.
+    pub(crate) fn behind_since(&self, group: &GroupName) -> Option<Duration> {
+        self.models.borrow().get(group)?.behind_since
+    }
+
+    pub(crate) fn first_behind(&self) -> Option<GroupName> {
+        let models = self.models.borrow();
+        models.iter().find(|(_, model)| model.behind_since.is_some()).map(|(name, _)| name.clone())
+    }
+
+    pub(crate) fn is_any_behind(&self) -> bool {
+        self.is_any_behind.load(Ordering::SeqCst)
+    }
+
+    fn change_one(&self, group: &GroupName, change: impl FnOnce(&mut ReadModel)) {
+        self.change(|models| {
+            if let Some(model) = models.get_mut(group) {
+                change(model);
+            }
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(&mut BTreeMap<GroupName, ReadModel>)) {
+        self.models.send_modify(|models| {
+            change(models);
+            let is_any_behind = models.values().any(|model| model.behind_since.is_some());
+            self.is_any_behind.store(is_any_behind, Ordering::SeqCst);
+        });
+    }
+}
