@@ -11,12 +11,15 @@
 //! | `caller` | it sends requests, and writes their results |
 //! | `canceller` | it schedules events and cancels some, and writes the results |
 //! | `waiter` | it sends one request, waits for minutes, and writes the result |
+//! | `hog` | its only handler blocks its thread for ever |
 //! | any other | nothing special |
 
+mod blame;
 mod deployment;
 mod handlers;
 mod hosts;
 mod operations;
+mod read_models;
 mod requests;
 mod scheduled;
 mod shared;
@@ -64,6 +67,10 @@ in_each_language!("acceptance", operations:
     the_kill_of_a_node_loses_nothing,
 );
 
+in_each_language!("acceptance", read_models:
+    a_process_takes_no_events_until_its_read_model_has_caught_up,
+);
+
 mod slow {
     in_each_language!("slow", hosts:
         an_exit_in_a_handler_is_charged_to_its_event,
@@ -71,6 +78,11 @@ mod slow {
 
     in_each_language!("slow", requests:
         a_caller_waits_across_restarts_without_publishing_again,
+    );
+
+    in_each_language!("slow", blame:
+        a_healthy_job_is_not_blamed_for_the_crashes_of_others,
+        an_event_that_blocks_all_workers_becomes_a_dead_letter,
     );
 
     in_each_language!("slow", operations:

@@ -78,6 +78,7 @@ async function doJob(job: DataOf<typeof Job>, cx: Cx): Promise<void> {
   if (action === "emit" && cx.attempt === 1) throw new Error("once more");
   if (action === "leak") cx.emit(Leaked, { key });
   if (action === "ask") await askInHandler(cx);
+  if (action === "crash_later") void sleep(300).then(() => Promise.reject(new Error("forgotten")));
   if (action === "crash") process.kill(process.pid, "SIGKILL");
 }
 
@@ -200,6 +201,22 @@ const mirror = service("mirror")
       cx.emitRaw("copies", { type: "copied.v1", key, data: cx.payload });
   });
 
+const Stubborn = event({ topic: "jobs", type: "stubborn.v1", key: "key", data: Keyed });
+
+jobs.on(
+  Stubborn,
+  async (_, cx) => {
+    note(cx.eventId, `start ${cx.attempt}`);
+    while (existsSync(`hold-${cx.eventId}`)) await sleep(5);
+    note(cx.eventId, "end");
+  },
+  { retry: { first: "10ms", last: "20ms", attempts: 3 }, timeout: "100ms" },
+);
+
+const hog = service("jobs", { workers: 1, timeout: "100ms" }).on(Job, () => {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);
+});
+
 const audit = service("audit").onAny("orders.*", work);
 const newcomer = service("newcomer", { from: "latest" }).onAny("news", work);
 const cache = service("cache", { broadcast: true }).onAny("prices", work);
@@ -249,5 +266,6 @@ async function wait(client: Client): Promise<void> {
 
 if (NAME === "caller") await call(new Client());
 else if (NAME === "waiter") await wait(new Client());
+else if (NAME === "hog") await run(hog);
 else if (NAME === "canceller") await cancel(new Client());
 else await run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited);

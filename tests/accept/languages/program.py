@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import sys
+import time
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -104,6 +105,8 @@ async def do_job(job: Job, cx: Cx) -> None:
             cx.emit(Leaked(key=job.key))
         case "ask":
             await ask_in_handler(cx)
+        case "crash_later":
+            asyncio.get_running_loop().call_later(0.3, signal.raise_signal, signal.SIGKILL)
         case "crash":
             signal.raise_signal(signal.SIGKILL)
 
@@ -264,6 +267,26 @@ async def copy(event: tidings.AnyEvent, cx: Cx) -> None:
         cx.emit(tidings.RawEvent("copies", "copied.v1", event.payload, key))
 
 
+class Stubborn(tidings.Event, topic="jobs", type="stubborn.v1", key="key"):
+    key: str
+
+
+@jobs.on(retry=Retry(first=0.01, last=0.02, attempts=3), timeout=0.1)
+def stubborn(_: Stubborn, cx: Cx) -> None:
+    note(cx.event_id, f"start {cx.attempt}")
+    while os.path.exists(f"hold-{cx.event_id}"):
+        time.sleep(0.005)
+    note(cx.event_id, "end")
+
+
+hog = Service("jobs", workers=1, timeout=0.1)
+
+
+@hog.on
+async def block(_: Job) -> None:
+    time.sleep(3600)
+
+
 audit = Service("audit")
 newcomer = Service("newcomer", start="latest")
 cache = Service("cache", broadcast=True)
@@ -320,5 +343,7 @@ elif NAME == "waiter":
     with tidings.Client() as client:
         account = client.ask("accounts", Deposit(key="waiter", amount=100), timeout=300)
         note("waiter", f"balance {account.balance}")
+elif NAME == "hog":
+    tidings.run(hog)
 else:
     tidings.run(jobs, accounts, ledger, mirror, audit, newcomer, cache, limited)

@@ -20,6 +20,7 @@ pub(crate) fn add_to(node: Node) -> Node {
         "caller" => return node.task("caller", Restart::Temporary, call),
         "canceller" => return node.task("canceller", Restart::Temporary, cancel),
         "waiter" => return node.task("waiter", Restart::Temporary, wait),
+        "hog" => return node.service(|| Hog),
         "canary" => node.service(|| Accounts::<2>),
         _ => node.service(|| Accounts::<1>),
     };
@@ -137,6 +138,7 @@ impl Service for Jobs {
         let plan = plan.propagate("tenant");
         let plan = plan.on(Self::job).retry(retry.attempts(3)).on_dead_letter(Self::given_up);
         let plan = plan.on(Self::errand).retry(retry.attempts(3));
+        let plan = plan.on(Self::stubborn).retry(retry.attempts(3)).timeout(100.millis());
         plan.on(Self::hurried).retry(retry.attempts(1)).timeout(100.millis())
     }
 }
@@ -157,6 +159,7 @@ impl Jobs {
             "emit" if cx.attempt() == 1 => return Err(Failure::retryable("once more")),
             "leak" => cx.emit(Leaked { key }),
             "ask" => ask_in_handler(cx).await?,
+            "crash_later" => crash_later(),
             "crash" => kill_process(getpid(), Signal::KILL)?,
             _ => {}
         }
@@ -400,6 +403,52 @@ impl Mirror {
             cx.emit(Copied { key, payload: event.payload().to_vec() });
         }
         Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "stubborn.v1", key = key)]
+struct Stubborn {
+    key: String,
+}
+
+impl Jobs {
+    #[expect(clippy::disallowed_methods, reason = "no timeout must be able to stop it")]
+    async fn stubborn(&mut self, _: Stubborn, cx: &mut Cx) -> Handled {
+        note(cx.event_id(), &format!("start {}", cx.attempt()));
+        tokio::task::block_in_place(|| {
+            while Path::new(&format!("hold-{}", cx.event_id())).exists() {
+                std::thread::sleep(5.millis());
+            }
+        });
+        note(cx.event_id(), "end");
+        Ok(())
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "the task must outlive its handler")]
+fn crash_later() {
+    tokio::spawn(async {
+        tokio::time::sleep(300.millis()).await;
+        kill_process(getpid(), Signal::KILL).expect("a process may kill itself");
+    });
+}
+
+struct Hog;
+
+impl Service for Hog {
+    const GROUP: &'static str = "jobs";
+
+    fn plan(plan: Plan<Self>) -> Plan<Self> {
+        plan.workers(1).on(Self::job).timeout(100.millis())
+    }
+}
+
+impl Hog {
+    async fn job(&mut self, _: Job, _: &mut Cx) -> Handled {
+        loop {
+            std::thread::park();
+        }
     }
 }
 

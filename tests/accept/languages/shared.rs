@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use super::deployment::{Deployment, Language};
-use super::{handlers, hosts, operations, requests, scheduled, state, values};
+use super::{blame, handlers, hosts, operations, requests, scheduled, state, values};
 
 type Case = (&'static str, fn(&Deployment));
 
@@ -45,6 +45,7 @@ const ONE_PROCESS: &[Case] = cases![
 
 /// These cases share a node and the processes `blue` and `green`.
 const TWO_PROCESSES: &[Case] = cases![
+    blame::a_retry_waits_for_a_handler_that_goes_on_after_its_timeout,
     operations::the_status_names_each_process,
     operations::a_broadcast_reaches_each_process,
     operations::limits_of_concurrency_hold_across_processes,

@@ -1,6 +1,7 @@
 """Services that start, hang, lose their leases and stop."""
 
 import asyncio
+import ctypes
 import json
 import threading
 import time
@@ -18,7 +19,6 @@ from tidings.testing import StartNode
 
 async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: StartNode) -> None:
     service, cancelled = Service("slow", timeout=0.2, retry=ONCE), set()
-    may_return = threading.Event()
 
     @service.on
     async def hang(job: Job, cx: Cx) -> None:
@@ -30,42 +30,74 @@ async def test_a_timeout_cancels_a_task_and_abandons_a_thread(tidings_node: Star
 
     @service.on
     def block(add: Add, cx: Cx) -> None:
-        may_return.wait(60)
-        if cx.is_cancelled:
-            cancelled.add("thread")
+        while not cx.is_cancelled:
+            time.sleep(0.01)
+        cancelled.add("thread")
 
     node = await tidings_node(service)
     await node.publish_all([Job(), Add(key="b")])
+    await until(lambda: cancelled == {"task", "thread"})
     await node.wait_until_settled()
     errors = [dead.error for dead in await node.dead_letters(service)]
     assert errors == ["the handler has exceeded its timeout of 0.2 s"] * 2
     assert await node.published(Done) == []
-    may_return.set()
-    await until(lambda: cancelled == {"task", "thread"})
 
 
-async def test_a_blocked_loop_keeps_its_event_until_the_timeout(
+async def test_a_blocked_loop_keeps_its_event_until_it_runs_again(
     tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The handler blocks for longer than a lease lasts, until the node has given its event up."""
+    """The handler blocks for longer than a lease lasts, until the node knows it to be overdue."""
     monkeypatch.setattr("tidings._consumer._LEASE_MS", 2500)
     monkeypatch.setattr("tidings._run._EXPIRY_MARGIN", 0)
-    service, dead_letters = Service("blocked", timeout=2, retry=ONCE), list[dict[str, str]]()
+    service, errors = Service("blocked", timeout=2, retry=ONCE), list[str]()
     returned = asyncio.Event()
 
     @service.on
     async def block(job: Job) -> None:
         deadline = time.monotonic() + 30
-        while not dead_letters and time.monotonic() < deadline:
+        while not errors and time.monotonic() < deadline:
             time.sleep(0.1)
-            with urlopen(f"{node.url}/v1/dead") as response:
-                dead_letters.extend(json.load(response)["dead_letters"])
+            with urlopen(f"{node.url}/v1/instances") as response:
+                errors.extend(it["last_error"] for it in json.load(response) if it["last_error"])
         returned.set()
 
     node = await tidings_node(service)
     await node.publish(Job())
     await until(returned.is_set)
-    assert "timeout of 2 s; the event loop is blocked" in dead_letters[0]["message"]
+    assert "goes on after its timeout" in errors[0]
+    await node.wait_until_settled()
+    [dead] = await node.dead_letters(service)
+    assert "timeout of 2 s; the event loop is blocked" in dead.error
+
+
+async def test_native_code_may_hold_the_gil_until_its_timeout(
+    tidings_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No thread can send a heartbeat, not even for the event of the other service."""
+    monkeypatch.setattr("tidings._consumer._LEASE_MS", 2000)
+    monkeypatch.setattr("tidings._run._EXPIRY_MARGIN", 0)
+    native, other, steps = Service("native"), Service("other"), list[str]()
+
+    @other.on
+    async def wait(add: Add) -> None:
+        steps.append("other")
+        await until(lambda: "returned" in steps)
+
+    @native.on
+    def compute(job: Job) -> None:
+        if "native" not in steps:
+            steps.append("native")
+            # Unlike `CDLL`, `PyDLL` keeps the GIL during a call.
+            ctypes.PyDLL(None).sleep(4)
+        steps.append("returned")
+
+    node = await tidings_node(native, other)
+    await node.publish(Add())
+    await until(lambda: steps == ["other"])
+    await node.publish(Job())
+    await until(lambda: "returned" in steps)
+    await node.wait_until_settled()
+    assert steps == ["other", "native", "returned"]
 
 
 async def test_a_slow_event_holds_up_no_other_and_ends_with_its_lease(
@@ -232,8 +264,9 @@ async def test_a_task_that_catches_its_cancellation_stays_stopped(tidings_node: 
     assert starts == ["poll"]
 
 
-async def test_a_key_waits_for_its_cancelled_thread(tidings_node: StartNode) -> None:
-    service, may_return, steps = Service("slow", retry=ONCE), threading.Event(), list[str]()
+async def test_a_cancelled_thread_keeps_its_key_but_not_its_worker(tidings_node: StartNode) -> None:
+    service = Service("slow", workers=1, retry=ONCE)
+    may_return, steps = threading.Event(), list[str]()
 
     @service.on(timeout=0.3)
     def block(add: Add) -> None:
@@ -246,7 +279,6 @@ async def test_a_key_waits_for_its_cancelled_thread(tidings_node: StartNode) -> 
 
     node = await tidings_node(service)
     await node.publish_all([Add(), Job(), Job(key="b")])
-    await node.advance(3)
-    assert steps == ["b"]
+    await until(lambda: steps == ["b"])
     may_return.set()
     await until(lambda: steps == ["b", "thread", "a"])

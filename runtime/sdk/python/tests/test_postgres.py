@@ -276,15 +276,17 @@ async def test_an_interrupted_handler_holds_no_lock_and_cannot_write(
     await node.publish(Job(action="interrupted"))
     try:
         await until(lambda: started == sources.keys())
-        if interruption == "timeout":
-            await node.wait_until_settled()
-            for group in sources:
-                assert "timeout of 1 s" in (await node.dead_letters(group))[0].error
-        await node.stop_services()
+        if interruption == "stop":
+            await node.stop_services()
         await until(lambda: server.n_open_transactions() == 0, pause=0.1)
     finally:
         may_go_on = True
     await until(lambda: ended == sources.keys())
+    if interruption == "timeout":
+        await node.wait_until_settled()
+        for group in sources:
+            assert "timeout of 1 s" in (await node.dead_letters(group))[0].error
+        await node.stop_services()
     await node.start_services(*services_of(sources, note_and_emit))
     await node.publish(Job(action="next"))
     await node.wait_until_settled()

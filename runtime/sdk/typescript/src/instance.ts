@@ -10,6 +10,7 @@ import { Journal } from "./journal.js";
 import { stringify } from "./json.js";
 import { Member, type Shared } from "./member.js";
 import { route } from "./protocol.js";
+import { ReadModels } from "./read-models.js";
 import { Registry } from "./registry.js";
 import type { AnyService } from "./service.js";
 import { type ClientOptions, Settings } from "./settings.js";
@@ -88,6 +89,7 @@ export class Instance implements AsyncDisposable {
       transport: this.#transport,
       registry: new Registry(this.#transport),
       watchdog: this.#watchdog,
+      readModels: new ReadModels(),
       isRepeating,
       draining: this.#draining.signal,
       onReady: () => this.ready() && this.#firstReady.resolve(),

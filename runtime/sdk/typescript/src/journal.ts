@@ -19,6 +19,7 @@ const ENDINGS: Record<Outcome["outcome"], string> = {
   undecodable: "dead",
   unstorable: "dead",
   release: "void",
+  overdue: "void",
 };
 
 export class Journal {

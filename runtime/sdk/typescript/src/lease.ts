@@ -1,6 +1,6 @@
 // One lease: it starts its runs, reports their outcomes, and sends heartbeats.
 
-import { setImmediate } from "node:timers";
+import { clearTimeout, setImmediate, setTimeout } from "node:timers";
 import { RELEASE } from "./call.js";
 import { logOf } from "./delivery.js";
 import { RequestError, describe } from "./errors.js";
@@ -15,6 +15,9 @@ const HEARTBEAT_MS = 1_000;
 /** A reaction that is unavailable comes again at once, so its outcome waits this long. */
 const REACTION_PAUSE_MS = 500;
 const REPORT_BYTES_MAX = 1_000_000;
+/** A handler that has not ended this long after its timeout gives up its worker. */
+const OVERDUE_AFTER_MS = 100;
+const OVERDUE = { outcome: "overdue" } as const;
 
 export interface LeaseHost extends RunHost {
   readonly transport: Transport;
@@ -93,9 +96,28 @@ export class Lease implements RunOwner {
   }
 
   report(finished: Finished[]): void {
+    const ended = finished.filter((it) => !this.#withhold(it));
+    this.#nUnfinished -= ended.length;
+    this.#enqueue(ended);
+  }
+
+  /** A timeout is reported only when its handler has ended, so that no retry runs beside it. */
+  #withhold(finished: Finished): boolean {
+    const { event, outcome } = finished;
+    const ending = outcome.outcome === "timeout" && this.host.stragglers.endingOf(event);
+    if (!ending) return false;
+    const timer = setTimeout(() => this.#enqueue([{ event, outcome: OVERDUE }]), OVERDUE_AFTER_MS);
+    void ending.then(() => {
+      clearTimeout(timer);
+      this.#nUnfinished -= 1;
+      this.#enqueue([finished]);
+    });
+    return true;
+  }
+
+  #enqueue(finished: Finished[]): void {
     const isFirst = this.#queue.length === 0;
     this.#queue.push(...finished);
-    this.#nUnfinished -= finished.length;
     if (this.#nUnfinished === 0) void this.#flush();
     // Other runs may end in this turn of the event loop, and then share the report.
     else if (isFirst) setImmediate(() => this.#queue.length > 0 && this.#flush());
@@ -141,10 +163,14 @@ export class Lease implements RunOwner {
   /** The JSON of as many outcomes from the front of the queue as fit into one report. */
   #encodeReport(): string[] {
     const outcomes: string[] = [];
+    const overdue: LeasedEvent[] = [];
     let nBytes = 0;
     for (const { event, outcome, durationUs } of this.#queue) {
+      // A report has at most one outcome of each event.
+      if (overdue.includes(event)) break;
+      if (outcome === OVERDUE) overdue.push(event);
       const { topic, offset, key = "" } = event;
-      const isVoid = this.#refusedKeys.has(key);
+      const isVoid = outcome !== OVERDUE && this.#refusedKeys.has(key);
       const json = stringify({
         topic,
         offset,

@@ -10,6 +10,7 @@ import { Lease, type LeaseHost } from "./lease.js";
 import type { Logger } from "./log.js";
 import { LEASE_EVENTS_MAX, type Plan, tickType } from "./plan.js";
 import { type LeaseResponse, route } from "./protocol.js";
+import type { ReadModels } from "./read-models.js";
 import type { Registry } from "./registry.js";
 import { Stragglers } from "./stragglers.js";
 import { Supervisor } from "./supervisor.js";
@@ -21,6 +22,10 @@ const LEASE_MS = 10_000;
 /** Short, because only a missing answer reveals a node that hangs. */
 const WAIT_MS = 2_000;
 const WAIT_MS_OF_LINK = { down: 0, "catching up": 100, up: WAIT_MS };
+/** After this time without an answer, a read model may have missed events. */
+const CURRENT_FOR_MS = WAIT_MS + 2_000;
+/** The time between two looks at the read models, while one of them is behind. */
+const READ_MODEL_PAUSE_MS = 20;
 /** One timer serves all handlers, and runs only while there are leases. */
 const TICK_MS = 10;
 /** How long a stop waits for the answer to the last lease request. */
@@ -33,6 +38,7 @@ export interface Shared {
   readonly transport: Transport;
   readonly registry: Registry;
   readonly watchdog: Watchdog;
+  readonly readModels: ReadModels;
   readonly isRepeating: boolean;
   readonly draining: AbortSignal;
   onReady(): void;
@@ -75,6 +81,7 @@ export class Member implements LeaseHost {
     this.supervisor = new Supervisor(plan, this);
     this.stragglers = new Stragglers(plan.workers);
     this.#declared = plan.seal();
+    this.#followReadModel(false);
   }
 
   get isReady(): boolean {
@@ -148,6 +155,10 @@ export class Member implements LeaseHost {
     const { draining } = this.shared;
     let nFailures = 0;
     while (!draining.aborted) {
+      if (this.#awaitsReadModel) {
+        await sleep(READ_MODEL_PAUSE_MS, draining);
+        continue;
+      }
       const requestedAt = monotonicMs();
       let response: LeaseResponse;
       try {
@@ -159,18 +170,33 @@ export class Member implements LeaseHost {
         continue;
       }
       nFailures = 0;
+      // A late answer may have lain unread while this process was suspended or blocked.
+      const isTimely = monotonicMs() - requestedAt < CURRENT_FOR_MS;
+      this.#followReadModel(isTimely && !response.is_catching_up);
       if (!draining.aborted) this.#noteAnswer(response);
       if (response.lease) this.#open(new Lease(this, response, requestedAt));
     }
   }
 
+  get #awaitsReadModel(): boolean {
+    return !this.#declared.broadcast && this.shared.readModels.areBehind;
+  }
+
+  #followReadModel(isCurrent: boolean): void {
+    if (!this.#declared.broadcast) return;
+    const { readModels } = this.shared;
+    if (isCurrent) readModels.setCurrent(this.plan.group, monotonicMs() + CURRENT_FOR_MS);
+    else readModels.setBehind(this.plan.group);
+  }
+
   #request({ isDown = false } = {}) {
     const reason = this.supervisor.crashReason;
+    const isBehind = this.#link === "up" && this.shared.readModels.areBehind;
     const body = stringify({
       client: this.shared.identity,
       plan: this.#declared,
       max_events: LEASE_EVENTS_MAX,
-      wait_ms: WAIT_MS_OF_LINK[this.#link],
+      wait_ms: WAIT_MS_OF_LINK[isBehind ? "catching up" : this.#link],
       lease_ms: LEASE_MS,
       crash: reason ? { reason, is_down: isDown } : undefined,
     });
@@ -180,6 +206,7 @@ export class Member implements LeaseHost {
   /** Throws if waiting cannot help: the credential is invalid, or the cluster has never accepted the plan. */
   #noteFailure(error: unknown): void {
     this.#link = "down";
+    this.#followReadModel(false);
     if (!(error instanceof RequestError)) throw error;
     const isRefused = error.code !== undefined && error.retry === "never" && !error.isTransient;
     if (isRefused && (error.status === 401 || !this.#instance)) throw error;
@@ -219,7 +246,7 @@ export class Member implements LeaseHost {
   #open(lease: Lease): void {
     this.#leases.add(lease);
     this.#ticker ??= setInterval(() => this.#tick(), TICK_MS);
-    if (this.shared.draining.aborted) lease.drain();
+    if (this.shared.draining.aborted || this.#awaitsReadModel) lease.drain();
     else lease.start();
   }
 

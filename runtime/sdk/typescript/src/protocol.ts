@@ -79,7 +79,8 @@ export interface Outcome extends Effects {
     | "undecodable"
     | "unstorable"
     | "unreadable_state"
-    | "release";
+    | "release"
+    | "overdue";
   error?: string;
   delay_ms?: number;
 }

@@ -1,4 +1,4 @@
-// A thread that sends the heartbeats while a handler blocks the event loop, up to the timeout of that handler.
+// A thread that sends the heartbeats while a handler blocks the event loop, up to a minute beyond its timeout.
 //
 // The open leases are in shared memory, so a lease costs no message and does not wake the thread.
 
@@ -159,7 +159,7 @@ function threadMain(): void {
       process.getBuiltinModule("node:fs").writeSync(2, `ending the process: ${reason}\n`);
       process.kill(process.pid, "SIGKILL");
     }
-    if (!isBlocked || deadline < now) return;
+    if (!isBlocked || nOverdueTicks >= OVERDUE_TICKS_MAX) return;
     const turn = current;
     const url = urls[turn % urls.length]!;
     const { request } = process.getBuiltinModule(

@@ -5,9 +5,12 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { run, service } = require("tidings");
 
 run(
-  service("counter").onAny("counts", async () => {
-    readFileSync(0);
-    // Gives the library the chance to take the lease for expired.
-    await sleep(50);
-  }),
+  service("counter", { timeout: process.env.BLOCKING_TIMEOUT ?? "30s" }).onAny(
+    "counts",
+    async () => {
+      readFileSync(0);
+      // Gives the library the chance to take the lease for expired.
+      await sleep(50);
+    },
+  ),
 );

@@ -240,10 +240,12 @@ suite("faults", { concurrency: true }, () => {
     const [node, slow] = [await ScriptedNode.listen(t), Promise.withResolvers<number>()];
     node.start(service("counter", { timeout: 1 }).on(Add, ({ by }) => by || slow.promise));
     node.grant(add("a", 0));
-    await node.settled();
+    await until(() => node.overdue.length === 1);
     node.grant(add("a", 1), add("a", 1), add("b", 1, { run: 1 }));
-    await node.settled();
+    await until(() => node.outcomes.filter(Boolean).length === 3);
+    assert.equal(node.outcomes[0], undefined);
     slow.resolve(0);
+    await node.settled();
     node.grant(add("a", 1));
     assert.deepEqual(await node.settled(), ["timeout", "retry", "release", "ack", "ack"]);
     assert.equal(node.outcomes[1].delay_ms, 1_000);
@@ -286,6 +288,16 @@ suite("faults", { concurrency: true }, () => {
     child.stdin.end();
     assert.deepEqual(await node.settled(), ["ack"]);
     assert.ok(node.requests.every(({ headers }) => headers.authorization === "Bearer secret"));
+  });
+
+  test("a handler that blocks beyond its timeout is not taken for a crash", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    const child = startBlocking(t, node, { BLOCKING_TIMEOUT: "100ms" });
+    await until(() => node.requests.length > 1);
+    node.grant(add("a", 1));
+    await until(() => node.requests.filter(({ body }) => body.outcomes).length >= 2);
+    child.stdin.end();
+    assert.deepEqual(await node.settled(), ["timeout"]);
   });
 
   test("a program writes its journal, follows its credential file, and ends on SIGTERM", async (t) => {

@@ -217,10 +217,11 @@ test("only a transaction that the handler has left intact is acknowledged", asyn
 
 test("after a timeout or a lost lease, a handler holds no lock and cannot write", async (t) => {
   const loans: pg.PoolClient[] = [];
-  const mayEnd = Promise.withResolvers<void>();
+  const mayEnd = [Promise.withResolvers<void>(), Promise.withResolvers<void>()];
   const stubborn = async (_: unknown, cx: Cx) => {
-    await note(cx.db, `call ${loans.push(cx.db)}`);
-    await mayEnd.promise;
+    const call = loans.push(cx.db);
+    await note(cx.db, `call ${call}`);
+    await mayEnd[call - 1]?.promise;
   };
   const node = await start(t, [
     ledger({ timeout: "10m" }).on(Add, stubborn, { timeout: 300 }).on(Job, stubborn),
@@ -228,13 +229,19 @@ test("after a timeout or a lost lease, a handler holds no lock and cannot write"
   const isLocked = async () => (await locks("relation = 'effects'::regclass")).length > 0;
   await node.publish(Add, { key: "b", by: 1 });
   await until(() => loans.length === 1);
+  const isOverdue = async () =>
+    /goes on after its timeout/.test(JSON.stringify(await operate(node, "/v1/instances")));
+  await until(isOverdue, 50);
+  await until(async () => !(await isLocked()), 50);
+  await assert.rejects(note(loans[0]!, "late"), /has ended/);
+  mayEnd[0]!.resolve();
   assert.match((await node.deadLetters())[0]!.message, /timeout of 300 ms/);
   await node.publish(Job, "");
   await until(() => loans.length === 2 && isLocked());
   await tidings("--server", node.url, "service", "restart", "ledger");
   await until(async () => !(await isLocked()), 50);
   for (const loan of loans) await assert.rejects(note(loan, "late"), /has ended/);
-  mayEnd.resolve();
+  mayEnd[1]!.resolve();
   await node.advance("1m");
   assert.deepEqual(await effects(), ["call 3"]);
 });

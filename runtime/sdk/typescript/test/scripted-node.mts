@@ -27,6 +27,8 @@ export class ScriptedNode {
   readonly requests: Request[] = [];
   /** The accepted outcomes, by offset. */
   readonly outcomes: any[] = [];
+  /** The offsets of the events whose handlers were reported to go on after their timeouts. */
+  readonly overdue: number[] = [];
   intercept: (request: Request) => Response | "hang" | false = () => false;
   readonly #leases: object[][] = [];
   readonly #instances: { stop(): Promise<void> }[] = [];
@@ -72,7 +74,10 @@ export class ScriptedNode {
   }
 
   async #answer({ path, body }: Request): Promise<object> {
-    for (const outcome of body.outcomes ?? []) this.outcomes[outcome.offset] = outcome;
+    for (const outcome of body.outcomes ?? []) {
+      if (outcome.outcome === "overdue") this.overdue.push(outcome.offset);
+      else this.outcomes[outcome.offset] = outcome;
+    }
     this.#isDraining ||= body.state === "draining";
     if (!path.endsWith("/lease")) return { offset: 0 };
     const end = Date.now() + Math.min(body.wait_ms, 50);

@@ -31,6 +31,10 @@ _LEASE_MS = 10_000
 # A short wait reveals a hung node, and bounds the age of a grant well below the time of its lease.
 _WAIT_MS = 3_000
 _REFUSAL_PAUSE = 1.0
+# After so many seconds without an answer, a read model may have missed events.
+_CURRENT_FOR = _WAIT_MS / 1000 + 2
+# The seconds between two looks at the read models, while one of them is behind.
+_READ_MODEL_PAUSE = 0.02
 # The seconds between the requests of a service whose resource does not open.
 _DOWN_INTERVAL = 2.0
 
@@ -51,6 +55,9 @@ class Consumer:
         self._plan_json = msgspec.Raw(msgspec.json.encode(plan.to_json()))
         self._instance: str | None = None
         self._is_draining = False
+        self._is_read_model = bool(plan.options["broadcast"])
+        if self._is_read_model:
+            process.read_models.set_behind(plan.group)
         self._children: list[asyncio.Task[None]] = []
         self._closing: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Gets the error that must end the process.
@@ -138,9 +145,15 @@ class Consumer:
     async def _poll(self) -> None:
         """Keeps one request waiting. The node grants no more runs than the plan has workers."""
         while not self._is_draining:
+            if behind := self._awaited_read_model():
+                if self.obstacle:
+                    self.obstacle = f"it waits for the read model {behind}"
+                await asyncio.sleep(_READ_MODEL_PAUSE)
+                continue
             try:
                 # Without a wait, the service learns at once that it has become ready.
-                grant = await self._lease(self._request(0 if self.obstacle else _WAIT_MS))
+                is_waiting = self.obstacle or self.process.read_models.first_behind()
+                grant = await self._lease(self._request(0 if is_waiting else _WAIT_MS))
                 if grant.instance != self._instance and not self._is_draining:
                     await self._register_schemas(grant.group)
                     self._instance = grant.instance
@@ -157,6 +170,17 @@ class Consumer:
                     nodes = self.process.transport.nodes
                     nodes.leave(nodes.current)
                 await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))
+
+    def _awaited_read_model(self) -> str | None:
+        return None if self._is_read_model else self.process.read_models.first_behind()
+
+    def _follow_read_model(self, grant: Grant, asked_at: float) -> None:
+        """A late answer may have lain unread while this process was suspended or blocked."""
+        now = monotonic()
+        if grant.is_catching_up or now > asked_at + _CURRENT_FOR:
+            self.process.read_models.set_behind(self.plan.group)
+        else:
+            self.process.read_models.set_current(self.plan.group, now + _CURRENT_FOR)
 
     def _request(self, wait_ms: int, is_down: bool = False) -> bytes:
         request = {
@@ -176,12 +200,14 @@ class Consumer:
         grant = await self.process.transport.request(
             "POST", path, request, Grant, deadline=deadline, wait=wait
         )
+        if self._is_read_model:
+            self._follow_read_model(grant, asked_at)
         if grant.events:
             self._caller.is_traced = _tracing.is_enabled()
             lease = Lease(grant, asked_at, self._caller, self._inbox, self.process)
             self.leases.add(lease)
             lease.task.add_done_callback(lambda _: self.leases.discard(lease))
-            if self._is_draining:
+            if self._is_draining or self._awaited_read_model():
                 lease.release_unstarted()
         return grant
 
@@ -194,6 +220,8 @@ class Consumer:
                 )
 
     def _note(self, error: Exception) -> None:
+        if self._is_read_model:
+            self.process.read_models.set_behind(self.plan.group)
         if self.obstacle != str(error):
             log.warning("%s gets no events, and keeps trying: %s", self.plan.group, error)
         self.obstacle = str(error)

@@ -48,6 +48,9 @@ class Lease:
         self._path = f"/v1/leases/{grant.lease}"
         self._n_events = len(grant.events)
         self._n_reported = 0
+        # The timeouts whose handlers still run, by topic and offset. Their events stay open.
+        self._withheld: dict[tuple[str, int], Outcome] = {}
+        self._is_loop_silent = False
         self._is_lost = False
         self._has_news = asyncio.Event()
         self._runs = [Run(events, self) for _, events in groupby(grant.events, attrgetter("run"))]
@@ -56,9 +59,19 @@ class Lease:
 
     @property
     def is_open(self) -> bool:
-        return not self._is_lost and self._n_reported < self._n_events
+        return not self._is_lost and (self._n_reported < self._n_events or bool(self._withheld))
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the event loop is blocked, and all its calls are beyond their timeouts."""
+        return self._is_loop_silent and not any(run.is_within_timeout for run in self._runs)
+
+    def abandon(self) -> None:
+        """Lets the lease expire, which the node counts as a crash."""
+        self._is_lost = True
 
     def report_soon(self) -> None:
+        self._is_loop_silent = False
         self._has_news.set()
 
     def release_unstarted(self) -> None:
@@ -78,6 +91,7 @@ class Lease:
         for run in self._runs:
             run.time_out_if_stuck()
         await self._report(transport)
+        self._is_loop_silent = True
         self.task.get_loop().call_soon_threadsafe(self.report_soon)
 
     async def _report_until_closed(self) -> None:
@@ -102,16 +116,37 @@ class Lease:
     async def _report(self, transport: Transport) -> None:
         if not self.is_open:
             return
-        n_outcomes = len(self.outcomes)
+        began, n_outcomes = monotonic(), len(self.outcomes)
+        outcomes = self.outcomes[self._n_reported : n_outcomes]
         try:
-            await self._send(self.outcomes[self._n_reported : n_outcomes], transport)
+            if self._withheld or any(outcome.outcome == "timeout" for outcome in outcomes):
+                await self._send_withholding(outcomes, transport)
+            else:
+                await self._send(outcomes, transport)
             self._n_reported = max(self._n_reported, n_outcomes)
         except Refused as error:
             self._lose(error)
         except Unavailable as error:
-            # The other thread may have extended the lease meanwhile.
-            if monotonic() >= self.valid_until:
+            # The other thread may have extended the lease meanwhile. If native code has held the
+            # GIL during this report, the node has kept the lease, and the next report succeeds.
+            if began >= self.valid_until:
                 self._lose(error)
+
+    async def _send_withholding(self, outcomes: list[Outcome], transport: Transport) -> None:
+        """Reports a timeout only when its handler has ended, so that no retry runs beside it."""
+        known = self._withheld.copy()
+        pending = known | {(outcome.topic, outcome.offset): outcome for outcome in outcomes}
+        running = {
+            event: outcome
+            for event, outcome in pending.items()
+            if outcome.outcome == "timeout" and self.caller.stragglers.is_handling(*event)
+        }
+        ended = [outcome for event, outcome in pending.items() if event not in running]
+        overdue = [Outcome(*event, "overdue") for event in running if event not in known]
+        await self._send(ended + overdue, transport)
+        self._withheld.update(running)
+        for event in pending.keys() - running.keys():
+            self._withheld.pop(event, None)
 
     async def _send(self, outcomes: list[Outcome], transport: Transport) -> None:
         """Halves a report that is too large or refused, until the outcome at fault is alone."""

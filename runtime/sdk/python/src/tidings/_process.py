@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass, field
 
 from ._journal import Journal
+from ._read_models import ReadModels
 from ._schemas import Schemas
 from ._transport import Transport
 from .blocking import Client
@@ -21,6 +22,7 @@ class Process:
     journal: Journal | None
     repeats_every_event: bool
     report_slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(REPORTS_MAX))
+    read_models: ReadModels = field(default_factory=ReadModels)
 
     @property
     def transport(self) -> Transport:

@@ -61,6 +61,11 @@ class Run:
         self._has_timed_out = False
         self.task = asyncio.create_task(self._work(), name=f"tidings {lease.scope.group}")
 
+    @property
+    def is_within_timeout(self) -> bool:
+        """Whether a call is running that has not been given up."""
+        return bool(self._running)
+
     def release_unstarted(self) -> None:
         with self._lock:
             self._lease.outcomes.extend([released(delivery) for delivery in self._unstarted])
@@ -69,6 +74,7 @@ class Run:
     def time_out_if_stuck(self) -> None:
         """Fails a call that its timeout could not cancel. No event may be unstarted."""
         if self._running and monotonic() > self._deadline + CLEAN_UP:
+            self._lease.caller.stragglers.add(self._running, self.task)
             self._time_out("; the event loop is blocked, or the handler ignores its cancellation")
 
     def cancel(self) -> None:

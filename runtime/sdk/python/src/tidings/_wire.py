@@ -30,6 +30,7 @@ OutcomeKind: TypeAlias = Literal[
     "unstorable",
     "unreadable_state",
     "release",
+    "overdue",
 ]
 
 

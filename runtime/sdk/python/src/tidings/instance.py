@@ -6,6 +6,7 @@ import os
 import secrets
 import signal
 import socket
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -77,6 +78,7 @@ class Instance:
     """
 
     _repeats_every_event = False
+    _owns_process = False
 
     def __init__(
         self,
@@ -104,7 +106,9 @@ class Instance:
             self._process = process = await self._open_process(stack)
             self._consumers = [Consumer(service._plan, process) for service in self._services]
             leases = [consumer.leases for consumer in self._consumers]
-            heartbeats = send_heartbeats(process.transport.nodes, leases)
+            heartbeats = send_heartbeats(
+                process.transport.nodes, leases, threading.get_ident(), self._owns_process
+            )
             stack.callback(asyncio.run_coroutine_threadsafe(heartbeats, background_loop()).cancel)
             for service, consumer in zip(self._services, self._consumers, strict=True):
                 service._consumer = consumer
@@ -221,6 +225,7 @@ def _default_logging() -> Iterator[None]:
 async def serve(*services: Runnable, **settings: Unpack[InstanceSettings]) -> None:
     """Does the same as `run` in the running event loop, and leaves `logging` alone."""
     instance, loop = Instance(*services, **settings), asyncio.get_running_loop()
+    instance._owns_process = threading.current_thread() is threading.main_thread()
     stopping = asyncio.Event()
 
     def stop() -> None:

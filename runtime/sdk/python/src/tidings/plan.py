@@ -15,6 +15,9 @@ from .supervision import Resource, Restart
 Next: TypeAlias = Callable[[], Awaitable[None]]
 Hook: TypeAlias = Callable[[Cx, Next], Awaitable[None]]
 
+# The longest stall that a node accepts, in seconds.
+_STALL_MAX = 24 * 3600
+
 
 @dataclass(frozen=True, slots=True)
 class Retry:
@@ -199,11 +202,18 @@ class Plan:
                     **handler.events(),
                     "batch": handler.is_batch,
                     "on_dead_letter": handler.model in self.reactions,
+                    "stall_ms": self._stall_ms(handler),
                     **handler.policy(),
                 }
                 for handler in handlers
             ],
         }
+
+    def _stall_ms(self, handler: Handler) -> int:
+        """Until its timeout, a handler may hold the GIL, which stops the heartbeats too."""
+        timers = list(self.timers.values())
+        timeout = max(it.timeout for it in (timers if handler in timers else [handler]))
+        return millis(min(timeout, _STALL_MAX))
 
 
 def _optional_millis(duration: Duration | None) -> int | None:

@@ -1,0 +1,21 @@
+"""While a broadcast service of this process is behind, the other services take no events."""
+
+from time import monotonic
+
+
+class ReadModels:
+    """The broadcast services of one instance. Only its event loop uses them."""
+
+    def __init__(self) -> None:
+        self._current_until: dict[str, float] = {}
+
+    def set_behind(self, group: str) -> None:
+        self._current_until[group] = 0.0
+
+    def set_current(self, group: str, until: float) -> None:
+        """A node has said that it has caught up. That holds until the next answer is overdue."""
+        self._current_until[group] = until
+
+    def first_behind(self) -> str | None:
+        now = monotonic()
+        return next((group for group, until in self._current_until.items() if until < now), None)

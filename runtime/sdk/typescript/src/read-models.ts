@@ -1,0 +1,23 @@
+// While a broadcast service of this process is behind, the other services take no events.
+
+import { monotonicMs } from "./time.js";
+
+/** The broadcast services of one instance. */
+export class ReadModels {
+  readonly #currentUntil = new Map<string, number>();
+
+  setBehind(group: string): void {
+    this.#currentUntil.set(group, -Infinity);
+  }
+
+  /** A node has said that it has caught up. That holds until the next answer is overdue. */
+  setCurrent(group: string, until: number): void {
+    this.#currentUntil.set(group, until);
+  }
+
+  get areBehind(): boolean {
+    const now = monotonicMs();
+    for (const until of this.#currentUntil.values()) if (until < now) return true;
+    return false;
+  }
+}
