@@ -18,9 +18,9 @@ use tidings_types::layout::dead_letter::DeadLetterRow;
 use tidings_types::name::{CredentialName, GroupName};
 use tidings_types::offset::{GroupEpoch, Offset};
 
+use crate::balances::Balances;
 use crate::cursor::Cursor;
 use crate::dead_letters::DeadLetters;
-use crate::overdraft::Balances;
 use crate::quota::Quota;
 use crate::subscription::{MissingEvents, Subscription};
 use crate::topics::Topics;

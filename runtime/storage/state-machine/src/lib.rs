@@ -60,6 +60,8 @@ mod totals;
 
 mod losses;
 
+mod balances;
+
 mod group;
 
 mod readers;

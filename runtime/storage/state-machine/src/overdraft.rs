@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::{DiskShares, Holder, Overdraft};
 use tidings_types::id::{GroupId, TopicId};
 use tidings_types::layout::records::Records;
@@ -14,29 +13,6 @@ use tidings_types::name::GroupName;
 
 use crate::group::group_mut;
 use crate::state::StateMachine;
-
-/// The full topics that a group tells apart. Further topics are counted together with the last of them.
-const BALANCES_MAX: usize = 16;
-
-/// For each full topic, the bytes that a group has added, less the bytes that it has helped to delete.
-///
-/// A balance ends when its topic has room again. A negative balance ends too, because publishers then take that space.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Balances(BTreeMap<TopicId, i64>);
-
-impl Balances {
-    /// The part of its overdraft that the group uses.
-    fn n_bytes(&self) -> u64 {
-        let sum = self.0.values().copied().fold(0, i64::saturating_add);
-        sum.try_into().unwrap_or(0)
-    }
-
-    fn of(&mut self, topic: TopicId) -> &mut i64 {
-        let has_place = self.0.len() < BALANCES_MAX || self.0.contains_key(&topic);
-        let last = self.0.keys().next_back().copied().unwrap_or(topic);
-        self.0.entry(if has_place { topic } else { last }).or_default()
-    }
-}
 
 impl StateMachine {
     /// Counts a section that a group has emitted towards its overdraft, if the topic is full.
@@ -70,9 +46,8 @@ impl StateMachine {
 
     /// Takes the leader's decision, and ends the balances of the topics that have room again.
     pub(crate) fn set_disk_shares(&mut self, shares: DiskShares) {
-        for group in self.groups.values_mut().filter(|group| !group.balances.0.is_empty()) {
-            let balances = &mut Arc::make_mut(group).balances;
-            balances.0.retain(|&topic, _| shares.check_topic(topic, true).is_err());
+        for group in self.groups.values_mut().filter(|group| !group.balances.is_empty()) {
+            Arc::make_mut(group).balances.retain_full(&shares);
         }
         self.disk_shares = shares;
     }

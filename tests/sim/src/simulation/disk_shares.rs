@@ -20,6 +20,9 @@ const AMPLE_BYTES: u64 = u64::MAX / 2;
 /// The handlers of the first group emit for each event whose offset is a multiple of this number.
 const OFFSETS_PER_EMIT: u64 = 4;
 
+/// A group may have this many bytes of dead letters, however small its share is.
+const DEAD_LETTER_BYTES_MIN: u64 = 256 << 10;
+
 /// How far the shortage of a run has got.
 #[derive(Debug, Default)]
 pub(crate) struct DiskShortage {
@@ -127,7 +130,11 @@ impl Simulation {
             let is_overdrawn = !shares.overdrafts.is_empty()
                 && self.shortage.emitted_bytes
                     >= scaled_limits(shortage.free_bytes).overdraft_bytes / 3;
-            if !is_overdrawn && !shares.used_up.contains(&Holder::State(STATEFUL_GROUP)) {
+            let has_full_state = shares.used_up.contains(&Holder::State(STATEFUL_GROUP));
+            let has_full_dead_letters = self.node(leader).replica().is_some_and(|replica| {
+                replica.state().groups().any(|it| it.dead_letter_bytes >= DEAD_LETTER_BYTES_MIN)
+            });
+            if !is_overdrawn && !has_full_state && !has_full_dead_letters {
                 return Some(format!("I45: a backlog is not worked off with {shares:?}: {lag}"));
             }
         } else if self.shortage.has_emitted_at_share {

@@ -60,6 +60,9 @@ impl Simulation {
             let replicas: String = stores.iter().map(|at| self.describe_replica(*at)).collect();
             return Some(format!("{} replicas lead{replicas}", leaders.len()));
         };
+        if let Some(backlog) = self.unworked_backlog(leader) {
+            return Some(backlog);
+        }
         if !self.admin.is_idle() {
             return Some("a command has no reply".to_owned());
         }
@@ -69,9 +72,6 @@ impl Simulation {
             if is_searching && !self.node(at).is_gone {
                 return Some(format!("{} has not found the leader", self.id(at)));
             }
-        }
-        if let Some(backlog) = self.unworked_backlog(leader) {
-            return Some(backlog);
         }
         if self.stats.acked < self.plan.acknowledged_min {
             // Too few acknowledged calls prove little, for example because there was no leader.

@@ -199,22 +199,22 @@ impl<'a> Database<'a> {
     pub(super) async fn lag(&self, floor: u64, progress: &Progress) -> Result<u64> {
         let (complete, published) = (progress.complete_through(), progress.published());
         let n_new = self.number(&count_waiting(floor, published, COUNTED_MAX)).await?;
-        let lanes: Vec<_> = progress
+        let queues: Vec<_> = progress
             .parked()
-            .map(|(lane, after)| {
-                format!("({}, {}, {after})", literal(&lane.topic), lane.is_scheduled)
+            .map(|(queue, after)| {
+                format!("({}, {}, {after})", literal(&queue.topic), queue.is_scheduled)
             })
             .collect();
-        if lanes.is_empty() {
+        if queues.is_empty() {
             return Ok(n_new);
         }
         let parked = format!(
             "select count(*) from (
                 select position, topic, deliver_at is not null as is_scheduled from tidings.outbox_log
                 where position > {complete} and position <= {published} order by position limit {COUNTED_MAX}
-             ) passed join (values {}) lanes (topic, is_scheduled, after) using (topic, is_scheduled)
+             ) passed join (values {}) queues (topic, is_scheduled, after) using (topic, is_scheduled)
              where position > after",
-            lanes.join(", ")
+            queues.join(", ")
         );
         Ok(n_new + self.number(&parked).await?)
     }

@@ -17,12 +17,12 @@ use tidings_state_machine::Source;
 use tidings_types::codec::{self, DecodeError};
 use tidings_types::id::TopicId;
 
-/// The bookmark of [`Progress::published`]. Each parked lane has a further bookmark.
+/// The bookmark of [`Progress::published`]. Each parked queue has a further bookmark.
 const PUBLISHED_BOOKMARK: u32 = 0;
 
 /// Rows that keep their order and wait together. The scheduled events of a topic have limits of their own.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Lane {
+pub(super) struct RowQueue {
     pub(super) topic: String,
     pub(super) is_scheduled: bool,
 }
@@ -30,7 +30,7 @@ pub(super) struct Lane {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Parking {
     bookmark: u32,
-    /// The cluster has the rows of the lane up to this position.
+    /// The cluster has the rows of the queue up to this position.
     after: u64,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Progress {
     source_position: u64,
     /// The position in `tidings.outbox_log` up to which the cluster has all rows that are not parked.
     published: u64,
-    parked: BTreeMap<Lane, Parking>,
+    parked: BTreeMap<RowQueue, Parking>,
 }
 
 impl Progress {
@@ -50,8 +50,8 @@ impl Progress {
             if bookmark == PUBLISHED_BOOKMARK {
                 progress.published = codec::decode(bytes)?;
             } else {
-                let (lane, after) = codec::decode(bytes)?;
-                progress.parked.insert(lane, Parking { bookmark, after });
+                let (queue, after) = codec::decode(bytes)?;
+                progress.parked.insert(queue, Parking { bookmark, after });
             }
         }
         Ok(progress)
@@ -66,20 +66,20 @@ impl Progress {
         self.parked().map(|(_, after)| after).fold(self.published, u64::min)
     }
 
-    /// Each parked lane, with the position after which its rows wait.
-    pub(super) fn parked(&self) -> impl Iterator<Item = (&Lane, u64)> {
-        self.parked.iter().map(|(lane, parking)| (lane, parking.after))
+    /// Each parked queue, with the position after which its rows wait.
+    pub(super) fn parked(&self) -> impl Iterator<Item = (&RowQueue, u64)> {
+        self.parked.iter().map(|(queue, parking)| (queue, parking.after))
     }
 
-    pub(super) fn is_parked(&self, lane: &Lane) -> bool {
-        self.parked.contains_key(lane)
+    pub(super) fn is_parked(&self, queue: &RowQueue) -> bool {
+        self.parked.contains_key(queue)
     }
 
-    /// Parks the rows of a lane that are not published yet. `topic` is the id of its topic.
-    pub(super) fn park(&mut self, lane: Lane, topic: TopicId) {
+    /// Parks the rows of a queue that are not published yet. `topic` is the id of its topic.
+    pub(super) fn park(&mut self, queue: RowQueue, topic: TopicId) {
         // The id of a topic is never 0, and is never used again.
-        let bookmark = 2 * topic.get() + u32::from(lane.is_scheduled);
-        self.parked.entry(lane).or_insert(Parking { bookmark, after: self.published });
+        let bookmark = 2 * topic.get() + u32::from(queue.is_scheduled);
+        self.parked.entry(queue).or_insert(Parking { bookmark, after: self.published });
     }
 
     /// The rows that are not parked are published up to this position.
@@ -87,11 +87,11 @@ impl Progress {
         self.published = self.published.max(through);
     }
 
-    /// The rows of a parked lane are published up to this position. A lane that has caught up is no longer parked.
-    pub(super) fn advance_lane(&mut self, lane: &Lane, through: u64) {
+    /// The rows of a parked queue are published up to this position. A queue that has caught up is no longer parked.
+    pub(super) fn advance_queue(&mut self, queue: &RowQueue, through: u64) {
         if through >= self.published {
-            self.parked.remove(lane);
-        } else if let Some(parking) = self.parked.get_mut(lane) {
+            self.parked.remove(queue);
+        } else if let Some(parking) = self.parked.get_mut(queue) {
             parking.after = parking.after.max(through);
         }
     }
@@ -105,14 +105,14 @@ impl Progress {
     pub(super) fn store_with(&mut self, batch: &mut SourceBatch, earlier: &Self) {
         self.source_position = self.published.max(earlier.source_position + 1);
         let mut bookmarks = BTreeMap::new();
-        for (lane, parking) in &earlier.parked {
-            if !self.is_parked(lane) {
+        for (queue, parking) in &earlier.parked {
+            if !self.is_parked(queue) {
                 bookmarks.insert(parking.bookmark, Bytes::new());
             }
         }
-        for (lane, parking) in &self.parked {
-            if earlier.parked.get(lane) != Some(parking) {
-                bookmarks.insert(parking.bookmark, codec::encode(&(lane, parking.after)).into());
+        for (queue, parking) in &self.parked {
+            if earlier.parked.get(queue) != Some(parking) {
+                bookmarks.insert(parking.bookmark, codec::encode(&(queue, parking.after)).into());
             }
         }
         bookmarks.insert(PUBLISHED_BOOKMARK, codec::encode(&self.published).into());

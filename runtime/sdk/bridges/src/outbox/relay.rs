@@ -18,7 +18,7 @@ use crate::outbox::batch;
 use crate::outbox::database::Database;
 use crate::outbox::failure::Failure;
 use crate::outbox::floor::Floor;
-use crate::outbox::progress::{Lane, Progress};
+use crate::outbox::progress::{Progress, RowQueue};
 use crate::outbox::row::{Row, position_text};
 use crate::outbox::settings::Outbox;
 
@@ -34,8 +34,8 @@ const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAN_FRACTION: u32 = 50;
 /// The batches of parked rows in each round. With more than one, they catch up with an outbox that is busy.
 const PARKED_BATCHES_MAX: usize = 4;
-/// The parked lanes whose rows share a batch.
-const PARKED_LANES_MAX: usize = 100;
+/// The parked queues whose rows share a batch.
+const PARKED_QUEUES_MAX: usize = 100;
 /// The topics that the warning about parked rows names.
 const NAMED_TOPICS_MAX: usize = 3;
 pub(super) const PARKED_WARNING: &str = "parked";
@@ -120,13 +120,13 @@ impl<'a> Relay<'a> {
         let mut rows = self.database.read(published).await?;
         let Some(end) = rows.last().map(|row| row.position) else { return Ok(0) };
         let (n_rows, mut next) = (rows.len(), self.progress.clone());
-        for lane in rows.iter().map(Row::lane).collect::<BTreeSet<_>>() {
-            if let Some(topic) = self.full_topic(&lane)? {
-                next.park(lane, topic);
+        for queue in rows.iter().map(Row::queue).collect::<BTreeSet<_>>() {
+            if let Some(topic) = self.full_topic(&queue)? {
+                next.park(queue, topic);
             }
         }
         if next.parked().next().is_some() {
-            rows.retain(|row| !next.is_parked(&row.lane()));
+            rows.retain(|row| !next.is_parked(&row.queue()));
         }
         self.publish(rows, end, next, Progress::advance).await?;
         Ok(n_rows)
@@ -134,32 +134,32 @@ impl<'a> Relay<'a> {
 
     /// Publishes the first parked rows whose topics have room again, and returns their number.
     async fn publish_parked(&mut self) -> Result<usize, Failure> {
-        let mut lanes = BTreeMap::new();
-        for (lane, after) in self.progress.parked() {
-            if lanes.len() < PARKED_LANES_MAX && self.full_topic(lane)?.is_none() {
-                lanes.insert(lane.clone(), after);
+        let mut queues = BTreeMap::new();
+        for (queue, after) in self.progress.parked() {
+            if queues.len() < PARKED_QUEUES_MAX && self.full_topic(queue)?.is_none() {
+                queues.insert(queue.clone(), after);
             }
         }
-        let Some(&after) = lanes.values().min() else { return Ok(0) };
+        let Some(&after) = queues.values().min() else { return Ok(0) };
         let search_end = self.database.search_end(after, self.progress.published()).await?;
-        let topics = lanes.keys().map(|lane| lane.topic.as_str()).collect();
+        let topics = queues.keys().map(|queue| queue.topic.as_str()).collect();
         let mut rows = self.database.read_topics(&topics, after, search_end).await?;
         let end = rows.last().map_or(search_end, |row| row.position);
-        rows.retain(|row| lanes.get(&row.lane()).is_some_and(|&after| row.position > after));
+        rows.retain(|row| queues.get(&row.queue()).is_some_and(|&after| row.position > after));
         let n_rows = rows.len();
         let advance = |next: &mut Progress, through: u64| {
-            lanes.keys().for_each(|lane| next.advance_lane(lane, through));
+            queues.keys().for_each(|queue| next.advance_queue(queue, through));
         };
         self.publish(rows, end, self.progress.clone(), advance).await?;
         Ok(n_rows)
     }
 
-    /// The topic of a lane, if its rows have to wait for room. Rows that are forbidden there need no room.
-    fn full_topic(&self, lane: &Lane) -> Result<Option<TopicId>, Failure> {
+    /// The topic of a queue, if its rows have to wait for room. Rows that are forbidden there need no room.
+    fn full_topic(&self, queue: &RowQueue) -> Result<Option<TopicId>, Failure> {
         let publisher = self.node.publisher();
-        let name = batch::allowed_topic(self.outbox, self.node, &lane.topic)?.ok();
+        let name = batch::allowed_topic(self.outbox, self.node, &queue.topic)?.ok();
         let topic = name.and_then(|name| publisher.known_topic(&name));
-        Ok(topic.filter(|&topic| publisher.check_room(topic, lane.is_scheduled).is_err()))
+        Ok(topic.filter(|&topic| publisher.check_room(topic, queue.is_scheduled).is_err()))
     }
 
     /// Stores as many rows as fit into a batch, together with the progress `next`. Before that, `advance` moves
@@ -223,7 +223,7 @@ impl<'a> Relay<'a> {
 
     fn warn_of_parked_rows(&self) {
         let topics: BTreeSet<_> =
-            self.progress.parked().map(|(lane, _)| lane.topic.as_str()).collect();
+            self.progress.parked().map(|(queue, _)| queue.topic.as_str()).collect();
         let warning = (!topics.is_empty()).then(|| {
             let named: Vec<_> = topics.iter().copied().take(NAMED_TOPICS_MAX).collect();
             format!(
@@ -259,10 +259,11 @@ impl<'a> Relay<'a> {
         );
         self.outbox.status.lost(loss.clone());
         let gap = Row { position: deleted_through, refusal: Some(loss), ..Row::default() };
-        let lanes: Vec<Lane> = self.progress.parked().map(|(lane, _)| lane.clone()).collect();
+        let queues: Vec<RowQueue> =
+            self.progress.parked().map(|(queue, _)| queue.clone()).collect();
         let advance = |next: &mut Progress, through: u64| {
             next.advance(through);
-            lanes.iter().for_each(|lane| next.advance_lane(lane, through));
+            queues.iter().for_each(|queue| next.advance_queue(queue, through));
         };
         self.publish(vec![gap], deleted_through, self.progress.clone(), advance).await
     }

@@ -11,7 +11,7 @@ use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::headers;
 use tidings_types::limits::EVENT_BYTES_MAX;
 
-use crate::outbox::progress::Lane;
+use crate::outbox::progress::RowQueue;
 use crate::refusal;
 
 const CHAIN_HEADERS: [&str; 3] = [headers::CAUSE, headers::SOURCE, "correlationid"];
@@ -75,8 +75,8 @@ impl Row {
         Self { position, topic, fields, is_scheduled, refusal, was_refused, n_bytes }
     }
 
-    pub(super) fn lane(&self) -> Lane {
-        Lane { topic: self.topic.clone(), is_scheduled: self.is_scheduled }
+    pub(super) fn queue(&self) -> RowQueue {
+        RowQueue { topic: self.topic.clone(), is_scheduled: self.is_scheduled }
     }
 
     pub(super) fn event(&self) -> NewEvent<'_> {
