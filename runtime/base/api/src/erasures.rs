@@ -50,13 +50,27 @@ pub struct EraseInfo {
     pub topics: Vec<String>,
     /// The selected groups that keep state.
     pub groups: Vec<String>,
-    /// The selected topics that a broker stores. Their events and dead letters at the broker are not erased.
-    pub at_broker: Vec<String>,
+    /// The places at brokers that have events of the selected topics. They are not erased.
+    pub at_broker: Vec<BrokerCopyInfo>,
     /// Whether `found` includes the kinds `events`, `timer_events` and `refusal_reports`. They are erased in any case.
     pub events_counted: bool,
     pub found: Vec<ErasedCount>,
     /// When the bytes will have left the files of all running nodes, as RFC 3339.
     pub wipe_by: Option<String>,
+}
+
+/// A place at a broker that has events of a topic, because a bridge, a cell or a service reads or writes it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct BrokerCopyInfo {
+    /// The topic in tidings.
+    pub topic: String,
+    /// Addresses of the broker, without credentials.
+    pub url: String,
+    /// Stream, topic, queue, exchange or start of subjects at the broker.
+    pub remote: String,
+    /// Whether tidings reads this place, so that events of the erased keys can still arrive from it.
+    pub is_source: bool,
 }
 
 /// The data of one kind in one place.

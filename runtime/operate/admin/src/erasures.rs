@@ -5,6 +5,8 @@ mod selection;
 
 mod tally;
 
+mod brokers;
+
 mod eraser;
 
 mod search;

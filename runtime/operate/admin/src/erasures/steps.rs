@@ -27,6 +27,7 @@ use tokio::time::sleep;
 use tracing::info;
 
 use crate::admin::{Admin, first_and_count};
+use crate::erasures::brokers::copies_at_brokers;
 use crate::erasures::eraser::{Eraser, RETRY_INTERVAL};
 use crate::erasures::search::{BacklogSearch, Unhandled};
 use crate::erasures::selection::stateful_groups;
@@ -218,12 +219,9 @@ impl Eraser {
 
     fn describe(&self, state: &StateMachine, index: Option<LogIndex>) -> EraseInfo {
         let Self { admin, scope, .. } = self;
-        let (mut topics, mut at_broker) = (BTreeSet::new(), BTreeSet::new());
-        for topic in state.topics().filter(|it| scope.has_topic(it.id) && !it.name.is_internal()) {
-            let name = topic.name.shown().to_owned();
-            at_broker.extend(admin.reader.check_in_log(&topic.name).is_err().then(|| name.clone()));
-            topics.insert(name);
-        }
+        let selected = state.topics().filter(|it| scope.has_topic(it.id) && !it.name.is_internal());
+        let topics: BTreeSet<_> = selected.map(|topic| topic.name.shown().to_owned()).collect();
+        let at_broker = copies_at_brokers(admin.reports.node().bridges.into_values(), &topics);
         let wipe_by_ms =
             admin.node.cluster_ms().saturating_add(millis(admin.reports.wipe_within()));
         EraseInfo {
@@ -234,7 +232,7 @@ impl Eraser {
             keys: scope.keys.len() as u64,
             topics: Vec::from_iter(topics),
             groups: stateful_groups(scope, state).iter().map(|it| it.name.to_string()).collect(),
-            at_broker: Vec::from_iter(at_broker),
+            at_broker,
             events_counted: self.counts_events(),
             found: lock(&self.tally).counts(admin),
             wipe_by: index.map(|_| admin.time_text_of(wipe_by_ms)),

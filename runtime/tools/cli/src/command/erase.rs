@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tidings::api::routes::{Erase, ListErasures};
 use tidings::api::{
-    EraseInfo, EraseRequest, ErasedCount, ErasureList, ErasureQuery, PendingErasureInfo, Request,
+    BrokerCopyInfo, EraseInfo, EraseRequest, ErasedCount, ErasureList, ErasureQuery,
+    PendingErasureInfo, Request,
 };
 use tidings_client::{ClientError, NodeClient};
 use tidings_command::context::Context;
@@ -94,13 +95,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     }
     let erased = erase(client, output, request).await?;
     output.one(&erased, describe)?;
-    if !erased.at_broker.is_empty() {
-        output.warn(&format!(
-            "a broker stores {}. Only the copies of this process are erased; the events and dead letters at the \
-             broker stay, and can be delivered again",
-            names(&erased.at_broker, "topic")
-        ));
-    }
+    warn_of_brokers(output, &erased.at_broker);
     if wipe_now {
         await_wipe(client, output, erased.id).await?;
         output
@@ -117,6 +112,24 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         );
     }
     Ok(())
+}
+
+/// Names the copies that the erasure does not reach, and says how to remove them.
+fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
+    if copies.is_empty() {
+        return;
+    }
+    let mut text = "a broker keeps its own copies of events, which are not erased:".to_owned();
+    for BrokerCopyInfo { topic, url, remote, is_source } in copies {
+        let risk = if *is_source { "; events that wait there can still arrive" } else { "" };
+        text += &format!("\n  {remote} at {url} (topic {topic}){risk}");
+    }
+    text += "\nDelete the keys there with the tools of the broker.";
+    if copies.iter().any(|copy| copy.is_source) {
+        text += " Wait until `tidings bridge ls` shows no lag, and then repeat this command in each \
+                 cluster, cell or process that reads these places.";
+    }
+    output.warn(&text);
 }
 
 /// An invisible character would make another key, whose erasure succeeds and removes nothing.

@@ -1,0 +1,61 @@
+//! Finds the copies at brokers, which an erasure cannot reach and therefore names.
+
+use std::collections::BTreeSet;
+
+use tidings_api::{BridgeInfo, BrokerCopyInfo};
+
+/// The places at brokers that these bridges connect with the topics.
+///
+/// Shared topics of cells, topics at a broker and their dead letters all have bridges, too.
+pub(super) fn copies_at_brokers(
+    bridges: impl Iterator<Item = BridgeInfo>,
+    topics: &BTreeSet<String>,
+) -> Vec<BrokerCopyInfo> {
+    let mut copies = Vec::<BrokerCopyInfo>::new();
+    for bridge in bridges.filter(|bridge| has_broker(bridge) && topics.contains(&bridge.topic)) {
+        let BridgeInfo { topic, url, remote, direction, .. } = bridge;
+        let is_source = direction == "in";
+        let is_same = |copy: &&mut BrokerCopyInfo| {
+            copy.topic == topic && copy.url == url && copy.remote == remote
+        };
+        match copies.iter_mut().find(is_same) {
+            Some(copy) => copy.is_source |= is_source,
+            None => copies.push(BrokerCopyInfo { topic, url, remote, is_source }),
+        }
+    }
+    copies.sort_unstable();
+    copies
+}
+
+/// Outboxes and webhooks are listed as bridges, too.
+fn has_broker(bridge: &BridgeInfo) -> bool {
+    let scheme = bridge.url.split_once("://").map(|(scheme, _)| scheme);
+    matches!(scheme, Some("nats" | "tls" | "kafka" | "amqp" | "amqps"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A cell has two bridges for one place. Webhooks, and the bridges of other topics, have no copies at a broker.
+    #[test]
+    fn each_place_of_the_selected_topics_is_named_once() {
+        let bridge = |direction: &str, url: &str, remote: &str, topic: &str| BridgeInfo {
+            direction: direction.to_owned(),
+            url: url.to_owned(),
+            remote: remote.to_owned(),
+            topic: topic.to_owned(),
+            ..BridgeInfo::default()
+        };
+        let bridges = [
+            bridge("out", "nats://a:4222", "ORDERS", "orders"),
+            bridge("in", "nats://a:4222", "ORDERS", "orders"),
+            bridge("out", "kafka://b:9092", "archive", "orders"),
+            bridge("out", "https://crm", "", "orders"),
+            bridge("in", "nats://a:4222", "MAIL", "mail"),
+        ];
+        let copies = copies_at_brokers(bridges.into_iter(), &["orders".to_owned()].into());
+        let places: Vec<_> = copies.iter().map(|it| (it.remote.as_str(), it.is_source)).collect();
+        assert_eq!(places, [("archive", false), ("ORDERS", true)]);
+    }
+}
