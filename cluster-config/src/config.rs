@@ -307,6 +307,9 @@ pub struct BrokerConfig {
     /// Partitions of the topics that tidings creates there.
     #[serde(with = "value")]
     pub partitions: u16,
+    /// Replicas of the topics that tidings creates there; 0: as [`BridgeConfig::replicas`] says.
+    #[serde(with = "value")]
+    pub replicas: u16,
     /// The cell that this cluster is, such as `2/4`; empty if processes without state share the partitions.
     pub cell: String,
     pub user: String,
@@ -334,7 +337,7 @@ impl BrokerConfig {
     /// A bridge to this broker that has no names yet.
     pub fn connection(&self) -> BridgeConfig {
         let Self { url, user, password, credentials_file, ca_file, options, .. } = self.clone();
-        let none = BridgeConfig::default();
+        let none = BridgeConfig { replicas: self.replicas, ..BridgeConfig::default() };
         BridgeConfig { url, user, password, credentials_file, ca_file, options, ..none }
     }
 }
@@ -359,6 +362,9 @@ pub struct BridgeConfig {
     /// Whether missing streams, topics or queues are created at the broker.
     #[serde(with = "value")]
     pub create: bool,
+    /// Replicas of the streams or topics that it creates; 0: three in a cluster of NATS, and the default of Kafka.
+    #[serde(with = "value")]
+    pub replicas: u16,
     /// Whether NATS stores a batch of events completely or not at all.
     #[serde(with = "value")]
     pub atomic: bool,
@@ -577,6 +583,7 @@ impl Default for BrokerConfig {
             url: String::new(),
             topics: BTreeMap::new(),
             partitions: 12,
+            replicas: 0,
             cell: String::new(),
             user: String::new(),
             password: Secret::default(),

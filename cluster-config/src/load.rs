@@ -256,7 +256,7 @@ mod tests {
         let Row { key, value, default, origin } =
             rows.iter().find(|row| row.key == "node.id").unwrap();
         assert_eq!([key, value, default, &origin.to_string()], ["node.id", "7", "1", set[1].0]);
-        assert_eq!(rows.len(), 42);
+        assert_eq!(rows.len(), 43);
     }
 
     /// Tokens must not reach a terminal: nothing that is printed contains one.
@@ -410,6 +410,7 @@ mod tests {
             ("TIDINGS_BRIDGE__A__WRITE", "mail.", "bridge.a.write: \"mail.\" is not a subject"),
             ("TIDINGS_BRIDGE__A__TYPE", "my type", "bridge.a.type: "),
             ("TIDINGS_BRIDGE__N2__URL", "nats://a", "bridge.n2.url: \"n2\" is not a name"),
+            ("TIDINGS_BRIDGE__A__REPLICAS", "3", "bridge.a.replicas: applies only to a stream"),
             ("TIDINGS_BRIDGE__A__CREATE", "yes", "bridge.a.create: \"yes\" is neither"),
         ] {
             let text = complaint(&Options::default(), &[(name, value)]);

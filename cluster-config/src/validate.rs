@@ -9,6 +9,7 @@ use tidings_types::name::TopicName;
 use crate::config::{BrokerConfig, Config, HttpConfig, NodeConfig, Secret};
 use crate::nodes::split_address;
 use crate::quantity::{show_duration, show_size};
+use crate::validate_bridges::check_replicas;
 
 const TOKEN_BYTES_MIN: usize = 16;
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -176,6 +177,9 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
     check("broker.url", !has_password, reason.to_owned());
     let has_options = scheme == "kafka" || broker.options.is_empty();
     check("broker.options", has_options, "only Kafka has options".to_owned());
+    if let Err(reason) = check_replicas(scheme, broker.replicas) {
+        check("broker.replicas", false, reason);
+    }
     check("broker.topics", !topics.is_empty(), "must name the topics that it stores".to_owned());
     for (topic, there) in topics {
         let error = TopicName::new(topic).err();

@@ -17,6 +17,8 @@ const BRIDGE_NAME_BYTES_MAX: usize = 32;
 const REMOTE_NAME_BYTES_MAX: usize = 200;
 /// How URLs of brokers can begin.
 const SCHEMES: [&str; 5] = ["nats", "tls", "kafka", "amqp", "amqps"];
+/// NATS refuses a stream with more replicas.
+const NATS_REPLICAS_MAX: u16 = 5;
 const POLL_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 const WEBHOOK_TIMEOUTS: RangeInclusive<Duration> =
     Duration::from_millis(10)..=Duration::from_secs(300);
@@ -156,6 +158,11 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         is_nats_out || !bridge.atomic,
         "only bridges that write to NATS have it".to_owned(),
     );
+    if let Err(reason) = check_replicas(scheme, bridge.replicas) {
+        check("replicas", false, reason);
+    }
+    let reason = "applies only to a stream or topic that the bridge creates; set create = true";
+    check("replicas", bridge.create || bridge.replicas == 0, reason.to_owned());
     let has_credentials = !["kafka", "amqp", "amqps"].contains(&scheme);
     check(
         "credentials_file",
@@ -171,6 +178,19 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         error => error.map(|it| it.to_string()).unwrap_or_default(),
     };
     check("topic", reason.is_empty(), reason);
+}
+
+/// Checks that the kind of broker can have this many replicas.
+pub(crate) fn check_replicas(scheme: &str, n_replicas: u16) -> Result<(), String> {
+    match scheme {
+        "nats" | "tls" if n_replicas > NATS_REPLICAS_MAX => {
+            Err(format!("{n_replicas} exceeds the {NATS_REPLICAS_MAX} replicas that NATS allows"))
+        }
+        "amqp" | "amqps" if n_replicas > 0 => {
+            Err("RabbitMQ chooses the replicas of a quorum queue itself".to_owned())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks the name of a stream, topic, subject, queue or exchange, or describes a valid name.

@@ -42,7 +42,7 @@ impl Broker {
         command
     }
 
-    fn start_cell(&self, cell: &str) -> Node {
+    pub(super) fn start_cell(&self, cell: &str) -> Node {
         let mut node = Node::new();
         node.start(self.cell_command(&node, "marks", cell));
         node

@@ -1,8 +1,8 @@
 //! The features and settings of the streams of NATS JetStream.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use rustix::process::Signal;
@@ -82,18 +82,32 @@ pub(super) fn try_request(
     headers: &[&str],
     payload: &str,
 ) -> Value {
-    let mut socket = TcpStream::connect(broker.url.trim_start_matches("nats://")).unwrap();
-    socket.set_read_timeout(Some(secs(20))).unwrap();
+    request_within(secs(20), broker, subject, headers, payload).expect("the server replies")
+}
+
+/// Like `try_request`, but it is an error if no reply comes in time.
+pub(super) fn request_within(
+    timeout: Duration,
+    broker: &Broker,
+    subject: &str,
+    headers: &[&str],
+    payload: &str,
+) -> io::Result<Value> {
+    let mut socket = TcpStream::connect(broker.url.trim_start_matches("nats://"))?;
+    socket.set_read_timeout(Some(timeout))?;
     let head = [&["NATS/1.0"], headers, &["", ""]].concat().join("\r\n");
     let sizes = format!("{} {}", head.len(), head.len() + payload.len());
     let greeting = "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB reply 1\r\n";
     let message = format!("{greeting}HPUB {subject} reply {sizes}\r\n{head}{payload}\r\n");
-    socket.write_all(message.as_bytes()).unwrap();
+    socket.write_all(message.as_bytes())?;
 
     let mut replies = BufReader::new(socket);
-    let line = (&mut replies).lines().map(Result::unwrap).find(|line| line.starts_with("MSG"));
-    let size = line.expect("the server replies").rsplit(' ').next().unwrap().parse().unwrap();
-    serde_json::from_reader(replies.take(size)).unwrap()
+    let mut line = String::new();
+    while !line.starts_with("MSG") {
+        line = (&mut replies).lines().next().ok_or(io::ErrorKind::UnexpectedEof)??;
+    }
+    let size = line.rsplit(' ').next().unwrap().parse().unwrap();
+    Ok(serde_json::from_reader(replies.take(size))?)
 }
 
 /// The server drops a message whose id it knows. That must only happen to repeats of the same event.

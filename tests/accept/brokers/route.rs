@@ -33,6 +33,14 @@ impl Node {
         node
     }
 
+    /// Starts the service `payment`, which reads the topic `orders`, with these settings.
+    #[track_caller]
+    pub(super) fn start_payment(&mut self, settings: &str) {
+        let mut command = relaxed(test_node("payment-with-bridges", self.folder.path()));
+        command.env("TIDINGS_CONFIG", self.folder.write("node.toml", settings));
+        self.start(command);
+    }
+
     pub(super) fn with_settings(&self, mut command: Command, settings: &str) -> Command {
         command.arg("--config").arg(self.folder.write("node.toml", settings));
         command

@@ -187,6 +187,21 @@ impl Broker {
         }
     }
 
+    pub(super) fn log(&self) -> String {
+        text_of(self.folder.join("server.log"))
+    }
+
+    /// Sends a signal to a server of NATS or Kafka.
+    pub(super) fn signal(&self, sent: Signal) {
+        signal(self.server.as_ref().unwrap().pid(), sent);
+    }
+
+    /// Gives a running server of NATS other settings.
+    pub(super) fn reload(&self, settings: &str) {
+        self.folder.write("server.conf", settings);
+        self.signal(Signal::HUP);
+    }
+
     /// The command `broker-load ACTION URL PLACE N`.
     pub(super) fn load(&self, action: &str, place: &str, n_messages: u64) -> Command {
         let mut command = broker_load();

@@ -81,6 +81,9 @@ fn node_of_arguments() -> tidings::Result<Node> {
         "payment" => {
             node.service(move || Payment { handled: handled.clone(), starts: starts.clone() })
         }
+        "payment-with-bridges" => node
+            .service(move || Payment { handled: handled.clone(), starts: starts.clone() })
+            .bridges()?,
         "drinkers" => node.service(move || Drinker { handled: handled.clone(), is_fixed: false }),
         "fixed-drinkers" => {
             node.service(move || Drinker { handled: handled.clone(), is_fixed: true })

@@ -36,6 +36,12 @@ pub(crate) struct Bridge {
         allow(dead_code, reason = "RabbitMQ stores no topics")
     )]
     pub(crate) n_partitions: u16,
+    /// Set if it writes the dead letters of this topic at the broker. Their place gets as many replicas as that topic.
+    #[cfg_attr(
+        not(any(feature = "nats", feature = "kafka")),
+        allow(dead_code, reason = "RabbitMQ stores no topics")
+    )]
+    pub(crate) dead_letters_of: Option<String>,
     /// Set if this is the sender or the reader of a cell.
     pub(crate) cell: Option<Cell>,
     pub(crate) catch_up: SharedCatchUp,
@@ -73,6 +79,7 @@ impl Bridge {
             name,
             config,
             n_partitions: 0,
+            dead_letters_of: None,
             cell: None,
             catch_up,
             needs_small_batches,

@@ -127,34 +127,69 @@ pub(crate) fn check(config: &BridgeConfig) -> Result<(), String> {
     })
 }
 
-/// Creates a topic unless it exists: the user may not have the right to create topics.
+/// Creates a topic unless it exists: the user may not have the right to create topics. Warns of a single replica.
 async fn create_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
-    let config = &bridge.config;
+    let mut found = find_topic(bridge, name).await?;
+    if found.is_none() {
+        add_topic(bridge, name).await?;
+        found = find_topic(bridge, name).await?;
+    }
+    let warning = found.filter(|it| it.n_replicas == 1 && it.n_brokers > 1).map(|_| {
+        format!(
+            "The topic {name} has one replica in a cluster. A partition stops while its broker is down, and is \
+             lost with that disk. Add replicas with kafka-reassign-partitions."
+        )
+    });
+    bridge.status.set_warning("replicas", warning);
+    Ok(())
+}
+
+/// Where a topic is stored.
+struct Placement {
+    /// Of the partition with the fewest.
+    n_replicas: usize,
+    /// In the whole cluster.
+    n_brokers: usize,
+}
+
+/// `None` if the topic does not exist.
+async fn find_topic(bridge: &Bridge, name: &str) -> Result<Option<Placement>, BrokerError> {
     let reports = Reports::new(bridge);
-    let client = client_config(config, &[]).create_with_context(reports.clone());
+    let client = client_config(&bridge.config, &[]).create_with_context(reports.clone());
     let client: BaseConsumer<Reports> = client.map_err(unreachable)?;
     let topic = name.to_owned();
-    let find = move || {
+    let find = move || -> KafkaResult<Option<Placement>> {
         let found = client.fetch_metadata(Some(&topic), REQUEST_TIMEOUT);
         if found.is_err() {
             // Only now does the client report why it cannot connect.
             client.poll(POLL_TIMEOUT);
         }
-        KafkaResult::Ok(found?.topics().iter().any(|topic| !topic.partitions().is_empty()))
+        let metadata = found?;
+        let n_brokers = metadata.brokers().len();
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        let n_replicas = partitions.map(|partition| partition.replicas().len()).min();
+        Ok(n_replicas.map(|n_replicas| Placement { n_replicas, n_brokers }))
     };
     let found = spawn_blocking(find).await.expect("it does not panic");
     let reason = |error: KafkaError| match reports.last_error().as_str() {
-        "" => unreachable(error),
+        "" => BrokerError::Unreachable(format!("topic {name}: {error}")),
         reason => BrokerError::Unreachable(reason.to_owned()),
     };
-    if found.map_err(reason)? {
-        return Ok(());
-    }
+    found.map_err(reason)
+}
+
+async fn add_topic(bridge: &Bridge, name: &str) -> Result<(), BrokerError> {
+    let model = match &bridge.dead_letters_of {
+        Some(topic) => find_topic(bridge, topic).await?,
+        None => None,
+    };
+    let n_replicas = model.map_or(usize::from(bridge.config.replicas), |it| it.n_replicas);
     let admin: AdminClient<DefaultClientContext> =
-        client_config(config, &[]).create().map_err(unreachable)?;
+        client_config(&bridge.config, &[]).create().map_err(unreachable)?;
     // Numbers below zero: the defaults of the broker.
     let n_partitions = if bridge.n_partitions == 0 { -1 } else { bridge.n_partitions.into() };
-    let topic = NewTopic::new(name, n_partitions, TopicReplication::Fixed(-1));
+    let n_replicas = i32::try_from(n_replicas).ok().filter(|n| *n > 0).unwrap_or(-1);
+    let topic = NewTopic::new(name, n_partitions, TopicReplication::Fixed(n_replicas));
     let options = AdminOptions::new().request_timeout(Some(REQUEST_TIMEOUT));
     let created = admin.create_topics([&topic], &options).await.map_err(unreachable)?;
     match created.into_iter().next() {

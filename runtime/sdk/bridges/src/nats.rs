@@ -39,15 +39,18 @@ mod positions;
 
 mod settings;
 
+mod streams;
+
 mod target;
 
 mod unreadable;
 
 mod writer;
 
-use connection::{Connection, Incidents, connect, create_stream, unreachable};
+use connection::{Connection, connect, unreachable};
 use consumer::{Source, find_consumer};
 use positions::{extent_of, source_of_cell, split_subject};
+use streams::{create_stream, stream_error, stream_of};
 pub(crate) use writer::NatsWriter;
 
 /// By this header, the server recognizes duplicates.
@@ -92,12 +95,11 @@ pub(crate) enum Receipt {
 }
 
 pub(crate) struct NatsReader {
-    client: async_nats::Client,
+    connection: Connection,
     stream: stream::Stream,
     consumer: PullConsumer,
     /// The next messages, if the client cannot read them.
     unreadable: Vec<(Message, u64)>,
-    incidents: Arc<Incidents>,
     /// The number of interruptions of the connection when this reader started.
     n_interruptions: u32,
     messages: ReadyChunks<pull::Stream>,
@@ -168,11 +170,12 @@ impl Reader for NatsReader {
             }
             Self::open(bridge, connection.clone(), source, resume, has_failed).await
         };
-        opening.await.map_err(|error| connection.incidents.explain(error))
+        let stream = stream_of(&bridge.config.read);
+        opening.await.map_err(|error| stream_error(&stream, connection.incidents.explain(error)))
     }
 
     async fn read(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
-        let mut read = self.read_now().await.map_err(|error| self.incidents.explain(error))?;
+        let mut read = self.read_now().await.map_err(|error| self.explain(error))?;
         if let Some(topic) = &self.shared_topic {
             read.iter_mut().for_each(|(message, _)| split_subject(message, topic));
         }
@@ -181,68 +184,40 @@ impl Reader for NatsReader {
     }
 
     async fn extent(&mut self) -> Result<Option<Extent>, BrokerError> {
-        let created = self.stream.cached_info().created;
-        let info = self.stream.info().await.map_err(unreachable)?;
-        if info.created != created {
-            return Err(unreachable("the stream has changed"));
-        }
-        let mut extent = extent_of(info);
-        // A server that has restarted may have lost messages. The next connection checks that.
-        self.check_connection()?;
-        if self.is_idle && self.shared_topic.is_some() {
-            let consumer = self.consumer.get_info().await.map_err(unreachable)?;
-            extent.is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
-        }
-        Ok(Some(extent))
+        self.find_extent().await.map(Some).map_err(|error| self.explain(error))
     }
 
     async fn acknowledge(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {
-        let (mut skipped, n_stored) = (Vec::new(), stored.len());
-        for (number, receipt) in (1..).zip(stored) {
-            match receipt {
-                // The server applies acks in the background, in order. The partition must not be
-                // handed over before that, or the next owner would repeat these events.
-                Receipt::Read { reply, .. } if self.is_out_of_order && number == n_stored => {
-                    let request = self.client.request(reply, Bytes::new());
-                    let confirmed = timeout(REQUEST_TIMEOUT, request).await;
-                    confirmed.map_err(unreachable)?.map_err(unreachable)?;
-                }
-                Receipt::Read { reply, .. } => {
-                    self.client.publish(reply, Bytes::new()).await.map_err(unreachable)?;
-                }
-                Receipt::Sequence(sequence) => skipped.push(sequence),
-            }
-        }
-        let Some(last) = skipped.iter().max() else { return Ok(()) };
-        self.remove_from_work_queue(&skipped).await?;
-        self.reset_to(Some(last + 1)).await
+        self.send_acks(stored).await.map_err(|error| self.explain(error))
     }
 }
 
 impl NatsReader {
     async fn open(
         bridge: &Bridge,
-        Connection { context, incidents }: Connection,
+        connection: Connection,
         source: Source,
         resume: Option<Resume<'_>>,
         has_failed: bool,
     ) -> Result<Self, BrokerError> {
+        let Connection { context, incidents, .. } = &connection;
         let n_interruptions = incidents.n_interruptions.load(Ordering::Relaxed);
         if bridge.config.create {
-            create_stream(&context, &source.stream, bridge).await?;
+            create_stream(context, &bridge.config.read, bridge).await?;
         }
-        let (stream, mut consumer) = find_consumer(&context, &source).await?;
+        let (stream, mut consumer) = find_consumer(context, &source).await?;
         let has_bookmarks = resume.is_some();
         let floor = match resume {
-            Some(it) => positions::resume(&context, (&stream, &mut consumer), it.bookmarks).await?,
+            Some(it) => positions::resume(context, (&stream, &mut consumer), it.bookmarks).await?,
             None => consumer.cached_info().ack_floor.stream_sequence,
         };
         let found = consumer.cached_info();
         let (threshold, wanted) = (found.config.inactive_threshold, source.inactive_max);
         let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
         bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
+        bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
         let unreadable = match has_failed {
-            true => unreadable::read_unreadable(&context, (bridge, &source), floor).await?,
+            true => unreadable::read_unreadable(context, (bridge, &source), floor).await?,
             false => Vec::new(),
         };
         // A higher sequence is from another stream that had the same name.
@@ -252,12 +227,11 @@ impl NatsReader {
         let messages = pull_from(&consumer).await?.ready_chunks(BATCH_MESSAGES);
         bridge.status.repeated(0);
         Ok(Self {
-            client: context.client(),
+            connection,
             stream,
             consumer,
             unreadable,
             n_interruptions,
-            incidents,
             messages,
             pin: None,
             lost_pin: None,
@@ -282,7 +256,7 @@ impl NatsReader {
     /// The next messages. There may be none for a moment.
     async fn read_now(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
         // For example, this user may read but not acknowledge.
-        if let Some(reason) = self.incidents.server_error().take() {
+        if let Some(reason) = self.connection.incidents.server_error().take() {
             return Err(unreachable(reason));
         }
         if !self.unreadable.is_empty() {
@@ -340,11 +314,58 @@ impl NatsReader {
         Ok(read)
     }
 
-    fn check_connection(&self) -> Result<(), BrokerError> {
-        match self.n_interruptions == self.incidents.n_interruptions.load(Ordering::Relaxed) {
-            true => Ok(()),
-            false => Err(unreachable("the connection was interrupted")),
+    async fn find_extent(&mut self) -> Result<Extent, BrokerError> {
+        let created = self.stream.cached_info().created;
+        let info = self.stream.info().await.map_err(unreachable)?;
+        if info.created != created {
+            return Err(unreachable("the stream has changed"));
         }
+        self.status.set_warning("replicas", settings::replicas_warning(info));
+        let mut extent = extent_of(info);
+        // A server that has restarted may have lost messages. The next connection checks that.
+        self.check_connection()?;
+        if self.is_idle && self.shared_topic.is_some() {
+            let consumer = self.consumer.get_info().await.map_err(unreachable)?;
+            extent.is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
+        }
+        Ok(extent)
+    }
+
+    async fn send_acks(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {
+        let client = self.connection.context.client();
+        let (mut skipped, n_stored) = (Vec::new(), stored.len());
+        for (number, receipt) in (1..).zip(stored) {
+            match receipt {
+                // The server applies acks in the background, in order. The partition must not be
+                // handed over before that, or the next owner would repeat these events.
+                Receipt::Read { reply, .. } if self.is_out_of_order && number == n_stored => {
+                    let request = client.request(reply, Bytes::new());
+                    let confirmed = timeout(REQUEST_TIMEOUT, request).await;
+                    confirmed.map_err(unreachable)?.map_err(unreachable)?;
+                }
+                Receipt::Read { reply, .. } => {
+                    client.publish(reply, Bytes::new()).await.map_err(unreachable)?;
+                }
+                Receipt::Sequence(sequence) => skipped.push(sequence),
+            }
+        }
+        let Some(last) = skipped.iter().max() else { return Ok(()) };
+        self.remove_from_work_queue(&skipped).await?;
+        self.reset_to(Some(last + 1)).await
+    }
+
+    /// Adds the name of the stream and the server's last complaint to an error.
+    fn explain(&self, error: BrokerError) -> BrokerError {
+        let stream = &self.stream.cached_info().config.name;
+        stream_error(stream, self.connection.incidents.explain(error))
+    }
+
+    fn check_connection(&self) -> Result<(), BrokerError> {
+        let n_interruptions = self.connection.incidents.n_interruptions.load(Ordering::Relaxed);
+        if n_interruptions != self.n_interruptions {
+            return Err(unreachable("the connection was interrupted"));
+        }
+        Ok(())
     }
 
     /// Warns if the stream has deleted the messages right before this message.

@@ -91,21 +91,19 @@ fn add_feeds<W: Writer, P: Rebalancing>(
         let copy = topic.copy_for(&service.group).map_err(|_| too_long(&topic, &service.group))?;
         let dead = dead_letter::topic_of(&copy).ok_or_else(|| too_long(&topic, &service.group))?;
         let dead_there = [there, service.group.as_str(), "dead"].join(&P::SEPARATOR.to_string());
-        options.services.push(outbound::spec::<W>(Arc::new(writing(
-            config,
-            &dead,
-            dead_there.clone(),
-        ))));
-        let mut emitted = emitted.clone();
-        emitted.push((bridge_of(dead.as_str()), dead));
+        let dead_letters = Arc::new(Bridge {
+            dead_letters_of: Some(there.clone()),
+            ..writing(config, &dead, dead_there)
+        });
+        options.services.push(outbound::spec::<W>(Arc::clone(&dead_letters)));
         let bridge = reading(config, (&topic, there), &service.group);
         let target = (copy.clone(), Arc::clone(&copies));
         let feed = Arc::new(Feed::new(
             bridge,
             service,
             target,
-            dead_there,
-            emitted,
+            dead_letters,
+            emitted.clone(),
             options.drain_timeout,
         ));
         options.services.push(feed.spec());

@@ -13,7 +13,7 @@ use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::{Offset, TopicPartitionList};
 use tidings_types::offset::EventPosition;
 use tokio::sync::{mpsc, oneshot};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes};
@@ -46,8 +46,11 @@ impl Rebalancing for KafkaReader {
         let feed = Arc::clone(&copier.feed);
         feed.partitions().set_window(OPEN_EVENTS_MAX, OPEN_BYTES_MAX);
         let bridge = &feed.bridge;
-        for topic in [&bridge.config.read, &feed.dead_letters] {
-            create_topic(bridge, topic).await?;
+        create_topic(bridge, &bridge.config.read).await?;
+        // The bridge of the dead letters tries again with the first of them. Other events need not wait.
+        let dead_letters = &*feed.dead_letters;
+        if let Err(error) = create_topic(dead_letters, &dead_letters.config.write).await {
+            warn!(bridge = dead_letters.name, %error, "cannot create the topic for dead letters");
         }
         let (batches, mut to_store) = mpsc::channel::<Batch>(1);
         let (ending, ended) = oneshot::channel();

@@ -1,15 +1,35 @@
-//! Connections to NATS, and the streams that are created there.
+//! Connections to NATS.
+//!
+//! The client connects to another server by itself when its socket closes. Two failures close no socket: a server
+//! that is frozen or has lost its power, and a server that is cut off from its cluster. Pings find the first, and a
+//! watchdog finds the second.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-use async_nats::jetstream::{self, Context, stream};
-use async_nats::{ConnectOptions, Event};
+use async_nats::connection::State;
+use async_nats::jetstream::{self, Context};
+use async_nats::{Client, ConnectOptions, Event};
+use bytes::Bytes;
+use serde_json::Value;
 use tidings_config::config::BridgeConfig;
-use tracing::debug;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
 
 use super::REQUEST_TIMEOUT;
 use crate::broker::{Bridge, BrokerError};
+
+/// The client leaves a server that has been silent for three intervals. Its default interval is a minute.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// Only the leader of the cluster answers this request. A server that is cut off can still answer requests about
+/// streams and consumers, with their last known state.
+const PROBE_SUBJECT: &str = "$JS.API.INFO";
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// This many failed probes in a row take longer than most elections of a leader.
+const PROBE_FAILURES_MAX: u32 = 3;
 
 pub(super) fn unreachable(error: impl ToString) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
@@ -25,6 +45,8 @@ pub(super) fn is_forbidden(server_error: &str) -> bool {
 pub(super) struct Connection {
     pub(super) context: Context,
     pub(super) incidents: Arc<Incidents>,
+    /// The task ends when the last clone is dropped.
+    _watchdog: Arc<JoinSet<()>>,
 }
 
 /// The incidents that the client reports apart from the results of requests.
@@ -33,6 +55,8 @@ pub(super) struct Incidents {
     /// The client reconnects by itself. This counts its reconnections.
     pub(super) n_interruptions: AtomicU32,
     server_error: Mutex<Option<String>>,
+    /// This user may not send the probe. That is no error of a reader or a writer.
+    is_probe_forbidden: AtomicBool,
 }
 
 impl Incidents {
@@ -53,6 +77,9 @@ impl Incidents {
         debug!(%event, "NATS client");
         match event {
             Event::Disconnected => drop(self.n_interruptions.fetch_add(1, Ordering::Relaxed)),
+            Event::ServerError(error) if is_about_probe(&error.to_string()) => {
+                self.is_probe_forbidden.store(true, Ordering::Relaxed);
+            }
             Event::ServerError(error) => *self.server_error() = Some(error.to_string()),
             _ => {}
         }
@@ -70,6 +97,7 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
     let mut options = ConnectOptions::new()
         .name(format!("tidings bridge {}", bridge.name))
         .event_callback(on_event)
+        .ping_interval(PING_INTERVAL)
         .connection_timeout(REQUEST_TIMEOUT)
         .request_timeout(Some(REQUEST_TIMEOUT));
     if !user.is_empty() {
@@ -86,47 +114,49 @@ pub(super) async fn connect(bridge: &Bridge) -> Result<Connection, BrokerError> 
     }
     let servers: Vec<&str> = url.split(',').map(str::trim).collect();
     let client = options.connect(servers).await.map_err(unreachable)?;
+    let mut watchdog = JoinSet::new();
+    if client.server_info().cluster.is_some() {
+        watchdog.spawn(leave_isolated_servers(client.clone(), Arc::clone(&incidents)));
+    }
     let context = jetstream::context::ContextBuilder::new().timeout(REQUEST_TIMEOUT).build(client);
-    Ok(Connection { context, incidents })
+    Ok(Connection { context, incidents, _watchdog: Arc::new(watchdog) })
 }
 
-/// The stream that a bridge reads from, or the one for the subjects that it writes to.
-pub(super) async fn create_stream(
-    context: &Context,
-    name: &str,
-    bridge: &Bridge,
-) -> Result<(), BrokerError> {
-    let subjects = match bridge.n_partitions {
-        0 => vec![format!("{name}.>")],
-        n => (0..n).map(|partition| subjects_of(name, partition)).collect(),
-    };
-    let config = stream::Config {
-        name: stream_of(name),
-        subjects,
-        allow_atomic_publish: bridge.config.atomic,
-        ..stream::Config::default()
-    };
-    context.get_or_create_stream(config).await.map_err(unreachable)?;
-    Ok(())
+/// Makes the client choose a server again whenever its server no longer reaches the leader of the cluster.
+async fn leave_isolated_servers(client: Client, incidents: Arc<Incidents>) {
+    let mut n_failures = 0;
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        let n_interruptions = incidents.n_interruptions.load(Ordering::Relaxed);
+        let was_connected = client.connection_state() == State::Connected;
+        let has_leader = reaches_leader(&client).await;
+        if incidents.is_probe_forbidden.load(Ordering::Relaxed) {
+            return;
+        }
+        // A failure says nothing about a server that the client has only just chosen.
+        let is_same_server =
+            was_connected && n_interruptions == incidents.n_interruptions.load(Ordering::Relaxed);
+        n_failures = if has_leader || !is_same_server { 0 } else { n_failures + 1 };
+        if n_failures == PROBE_FAILURES_MAX {
+            n_failures = 0;
+            let server = client.server_info().server_name;
+            warn!(
+                server,
+                "the NATS server does not reach a leader of its cluster; connecting again"
+            );
+            if client.force_reconnect().await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
-/// Names of streams have no dots.
-pub(super) fn stream_of(name: &str) -> String {
-    name.replace('.', "-")
+async fn reaches_leader(client: &Client) -> bool {
+    let reply = timeout(PROBE_TIMEOUT, client.request(PROBE_SUBJECT, Bytes::new())).await;
+    let Ok(Ok(reply)) = reply else { return false };
+    serde_json::from_slice::<Value>(&reply.payload).is_ok_and(|reply| reply.get("error").is_none())
 }
 
-/// The subjects of one partition of a topic.
-pub(super) fn subjects_of(topic: &str, partition: u16) -> String {
-    format!("{topic}.{partition}.>")
-}
-
-/// The number of partitions of a topic; 0 if its stream has other subjects.
-pub(super) async fn find_partitions(context: &Context, topic: &str) -> Result<u16, BrokerError> {
-    let name = stream_of(topic);
-    let stream = context.get_stream(&name).await;
-    let stream = stream.map_err(|error| unreachable(format!("stream {name}: {error}")))?;
-    let subjects = &stream.cached_info().config.subjects;
-    let n_subjects = u16::try_from(subjects.len()).unwrap_or_default();
-    let is_partitioned = (0..n_subjects).all(|it| subjects.contains(&subjects_of(topic, it)));
-    Ok(if is_partitioned { n_subjects } else { 0 })
+fn is_about_probe(server_error: &str) -> bool {
+    is_forbidden(server_error) && server_error.contains(PROBE_SUBJECT)
 }

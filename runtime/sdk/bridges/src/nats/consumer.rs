@@ -11,6 +11,7 @@ use async_nats::jetstream::{Context, ErrorCode};
 
 use super::connection::unreachable;
 use super::settings::check_source;
+use super::streams::find_stream;
 use super::{ACK_WAIT, PRIORITY_GROUP};
 use crate::broker::BrokerError;
 
@@ -36,8 +37,7 @@ pub(super) async fn find_consumer(
     source: &Source,
 ) -> Result<(Stream, PullConsumer), BrokerError> {
     let Source { stream: read, consumer: name, subjects, .. } = source;
-    let stream = context.get_stream(read).await;
-    let stream = stream.map_err(|error| unreachable(format!("stream {read}: {error}")))?;
+    let stream = find_stream(context, read).await?;
     check_source(&stream.cached_info().config)?;
     let last = stream.cached_info().state.last_sequence;
     let start = match source.starts_at_end {

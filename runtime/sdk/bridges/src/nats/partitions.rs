@@ -6,6 +6,7 @@
 //! partition.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -15,12 +16,14 @@ use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use super::connection::{
-    Connection, connect, create_stream, find_partitions, stream_of, subjects_of, unreachable,
+use super::connection::{Connection, connect, unreachable};
+use super::settings::replicas_warning;
+use super::streams::{
+    count_partitions, create_stream, find_stream, stream_error, stream_of, subjects_of,
 };
 use super::{NatsReader, PRIORITY_GROUP, Receipt, Source};
 use crate::backoff::{Backoff, wall_ms};
-use crate::broker::{BrokerError, Reader};
+use crate::broker::{Bridge, BrokerError, Reader};
 use crate::topics::feed::{Copier, Rebalancing};
 use crate::topics::partitions::OPEN_EVENTS_MAX;
 
@@ -35,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long, the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
-/// How often the reader counts the partitions.
-const COUNT_INTERVAL: Duration = Duration::from_secs(20);
+/// How often the reader checks the settings of the streams.
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
 
 impl Rebalancing for NatsReader {
     /// A stream can have all subjects that begin with `TOPIC.`, and a subject belongs to one stream.
@@ -45,11 +48,10 @@ impl Rebalancing for NatsReader {
     async fn run(copier: Copier<Self>) -> Result<(), BrokerError> {
         let bridge = &copier.feed.bridge;
         let connection = connect(bridge).await?;
-        for stream in [&bridge.config.read, &copier.feed.dead_letters] {
-            let created = create_stream(&connection.context, stream, bridge).await;
-            created.map_err(|error| connection.incidents.explain(error))?;
-        }
-        let n_partitions = find_partitions(&connection.context, &bridge.config.read).await?;
+        let topic = &bridge.config.read;
+        let stream = create_stream(&connection.context, topic, bridge).await;
+        let stream = stream.map_err(|error| connection.incidents.explain(error))?;
+        let n_partitions = count_partitions(stream.cached_info(), topic);
         bridge.status.connected(wall_ms());
         info!(bridge = bridge.name, n_partitions, "broker connected");
         let partition = |partition| hold_again(&copier, &connection, partition, n_partitions);
@@ -57,6 +59,7 @@ impl Rebalancing for NatsReader {
         tokio::select! {
             _ = &mut holding => return Ok(()),
             () = grow(&copier, &connection.context, n_partitions) => copier.feed.restart(),
+            never = watch_dead_letters(&copier.feed.dead_letters) => match never {},
         }
         holding.await;
         Ok(())
@@ -65,13 +68,47 @@ impl Rebalancing for NatsReader {
 
 /// Waits until the topic has more partitions. After other changes, the consumers would have the wrong subjects.
 async fn grow(copier: &Copier<NatsReader>, context: &Context, n_partitions: u16) {
+    let Bridge { config, status, .. } = &copier.feed.bridge;
     loop {
-        sleep(COUNT_INTERVAL).await;
-        let found = find_partitions(context, &copier.feed.bridge.config.read).await;
-        if 0 < n_partitions && found.is_ok_and(|found| n_partitions < found) {
+        sleep(CHECK_INTERVAL).await;
+        // The readers report the failure.
+        let Ok(stream) = find_stream(context, &config.read).await else { continue };
+        status.set_warning("replicas", replicas_warning(stream.cached_info()));
+        if n_partitions > 0 && count_partitions(stream.cached_info(), &config.read) > n_partitions {
             return;
         }
     }
+}
+
+/// Creates the stream for dead letters, and reports its problems before the first dead letter needs it.
+/// No reader waits for this.
+async fn watch_dead_letters(bridge: &Bridge) -> Infallible {
+    let mut backoff = Backoff::new();
+    loop {
+        match Box::pin(check_dead_letters(bridge)).await {
+            Ok(()) => {
+                if backoff.has_failed() {
+                    bridge.status.connected(wall_ms());
+                }
+                backoff = Backoff::new();
+                sleep(CHECK_INTERVAL).await;
+            }
+            Err(error) => {
+                bridge.status.failed(&error.to_string(), wall_ms());
+                backoff.wait().await;
+            }
+        }
+    }
+}
+
+/// It has a connection of its own, because a reader stops at each complaint of the server about its connection,
+/// such as a missing permission to create this stream.
+async fn check_dead_letters(bridge: &Bridge) -> Result<(), BrokerError> {
+    let connection = connect(bridge).await?;
+    let stream = create_stream(&connection.context, &bridge.config.write, bridge).await;
+    let stream = stream.map_err(|error| connection.incidents.explain(error))?;
+    bridge.status.set_warning("replicas", replicas_warning(stream.cached_info()));
+    Ok(())
 }
 
 /// Holds a partition whenever it gets it.
@@ -95,9 +132,9 @@ async fn hold_again(
                 }
             }
             Err(error) => {
-                feed.bridge
-                    .status
-                    .failed(&connection.incidents.explain(error).to_string(), wall_ms());
+                let stream = stream_of(&feed.bridge.config.read);
+                let error = stream_error(&stream, connection.incidents.explain(error));
+                feed.bridge.status.failed(&error.to_string(), wall_ms());
                 backoff.wait().await;
             }
         }

@@ -9,9 +9,10 @@ use tidings_cloudevents::percent;
 use tracing::debug;
 
 use super::PRIORITY_GROUP;
-use super::connection::{create_stream, find_partitions, stream_of, subjects_of, unreachable};
+use super::connection::unreachable;
 use super::consumer::Source;
 use super::settings::has_no_gaps;
+use super::streams::{count_partitions, create_stream, stream_of, subjects_of};
 use super::unreadable::get;
 use crate::bookmarks::{Bookmarks, Extent};
 use crate::broker::{Bridge, BrokerError};
@@ -56,13 +57,17 @@ pub(super) async fn source_of_cell(
     whole: Source,
 ) -> Result<Source, BrokerError> {
     let (topic, stream) = (&bridge.config.read, stream_of(&bridge.config.read));
-    create_stream(context, topic, bridge).await?;
-    bridge.check_partitions(find_partitions(context, topic).await?.into()).map_err(|error| {
-        let [first, last] = [0, claim.cell.n_partitions - 1].map(|it| subjects_of(topic, it));
-        unreachable(format!("{error}. The stream must have exactly the subjects {first} to {last}"))
-    })?;
+    let found = create_stream(context, topic, bridge).await?;
+    bridge.check_partitions(count_partitions(found.cached_info(), topic).into()).map_err(
+        |error| {
+            let [first, last] = [0, claim.cell.n_partitions - 1].map(|it| subjects_of(topic, it));
+            unreachable(format!(
+                "{error}. The stream must have exactly the subjects {first} to {last}"
+            ))
+        },
+    )?;
     if bookmarks.is_first_read() {
-        let mut names = context.get_stream(&stream).await.map_err(unreachable)?.consumer_names();
+        let mut names = found.consumer_names();
         while let Some(name) = names.try_next().await.map_err(unreachable)? {
             if let Some(conflict) = claim.conflict_with(&name) {
                 return Err(unreachable(format!(

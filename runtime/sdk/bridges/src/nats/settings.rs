@@ -45,6 +45,20 @@ pub(super) fn inactivity_warning(
     })
 }
 
+/// A warning if one server of a cluster has the only replica of the stream.
+pub(super) fn replicas_warning(Info { config, cluster, .. }: &Info) -> Option<String> {
+    // A single server that is a leaf node counts as a cluster with its own name.
+    let is_in_cluster =
+        cluster.as_ref().is_some_and(|it| it.name.is_some() && it.name != it.leader);
+    (is_in_cluster && config.num_replicas <= 1).then(|| {
+        format!(
+            "The stream {0} has one replica in a cluster. It stops while that server is down, and is lost \
+             with its disk. Run `nats stream edit {0} --replicas 3`.",
+            config.name
+        )
+    })
+}
+
 /// Fails if no event could ever be confirmed.
 pub(super) fn check_target(stream: &Config) -> Result<(), BrokerError> {
     match stream.no_ack {

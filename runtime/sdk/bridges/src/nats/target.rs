@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::connection::{Incidents, is_forbidden, unreachable};
-use super::settings::{check_target, target_warnings};
+use super::settings::{check_target, replicas_warning, target_warnings};
 use crate::broker::{Bridge, BrokerError};
 
 /// How often the settings are read again.
@@ -56,8 +56,8 @@ impl Target {
         self.check_at = Some(Instant::now() + CHECK_INTERVAL);
         let is_late = found.is_err();
         let forbidden = incidents.server_error().take().filter(|error| is_forbidden(error));
-        match (found.unwrap_or_else(|_| Err(unreachable("the server does not answer"))), forbidden)
-        {
+        let silent = || unreachable(format!("the stream for {} does not answer", self.subjects));
+        match (found.unwrap_or_else(|_| Err(silent())), forbidden) {
             (Ok(streams), _) => self.apply(&streams)?,
             (Err(_), Some(reason)) => {
                 let warning = format!("The settings of the stream cannot be checked: {reason}");
@@ -79,6 +79,7 @@ impl Target {
     fn apply(&mut self, streams: &[Info]) -> Result<(), BrokerError> {
         let warnings = streams.iter().flat_map(target_warnings).collect::<Vec<_>>().join(" ");
         self.status.set_warning("target", Some(warnings).filter(|text| !text.is_empty()));
+        self.status.set_warning("replicas", streams.iter().find_map(replicas_warning));
         let limit =
             |stream: &Info| usize::try_from(stream.config.max_bytes).ok().filter(|n| 0 < *n);
         let limits: Option<Vec<_>> = streams.iter().map(limit).collect();

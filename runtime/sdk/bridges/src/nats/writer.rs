@@ -4,7 +4,6 @@
 //! message at a time waits for its confirmation.
 
 use std::error::Error;
-use std::sync::Arc;
 
 use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::publish::PublishAck;
@@ -20,9 +19,8 @@ use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::Mutex;
 use tracing::debug;
 
-use super::connection::{
-    Connection, Incidents, connect, create_stream, find_partitions, is_forbidden, unreachable,
-};
+use super::connection::{Connection, connect, is_forbidden, unreachable};
+use super::streams::{count_partitions, create_stream, find_stream};
 use super::target::Target;
 use super::{ID, MARKER};
 use crate::broker::{Bridge, BrokerError, InFlight, Stored, Writer, send_by_key};
@@ -46,8 +44,7 @@ const HEADER_FIXED_BYTES: usize = 4;
 const BATCH_HEADER_BYTES: usize = 128;
 
 pub(crate) struct NatsWriter {
-    context: Context,
-    incidents: Arc<Incidents>,
+    connection: Connection,
     target: Mutex<Target>,
     /// The prefix of the subjects.
     subject: String,
@@ -62,24 +59,25 @@ impl Writer for NatsWriter {
     const WORKERS: usize = 8;
 
     async fn connect(bridge: &Bridge) -> Result<Self, BrokerError> {
-        let Connection { context, incidents } = connect(bridge).await?;
+        let connection = connect(bridge).await?;
+        let Connection { context, incidents, .. } = &connection;
         let BridgeConfig { write, atomic, .. } = &bridge.config;
         let (subject, is_atomic) = (write.clone(), *atomic);
         if bridge.config.create
             && context.stream_by_subject(format!("{subject}.none")).await.is_err()
         {
-            create_stream(&context, &subject, bridge).await.map_err(|it| incidents.explain(it))?;
+            create_stream(context, &subject, bridge).await.map_err(|it| incidents.explain(it))?;
         }
         let n_partitions = match bridge.n_partitions {
             0 => 0,
-            _ => find_partitions(&context, &subject).await?,
+            _ => count_partitions(find_stream(context, &subject).await?.cached_info(), &subject),
         };
         bridge.check_partitions(n_partitions.into())?;
         if is_atomic {
-            check_atomic(&context, &subject).await?;
+            check_atomic(context, &subject).await?;
         }
         let target = Mutex::new(Target::new(bridge));
-        Ok(Self { context, incidents, target, subject, is_atomic, n_partitions })
+        Ok(Self { connection, target, subject, is_atomic, n_partitions })
     }
 
     async fn send_all(
@@ -87,18 +85,17 @@ impl Writer for NatsWriter {
         messages: &[Message],
         in_flight: InFlight,
     ) -> Vec<Result<Stored, BrokerError>> {
+        let Connection { context, incidents, .. } = &self.connection;
         let mut target = self.target.lock().await;
-        let bytes_max = match target.check(&self.context, &self.incidents).await {
+        let bytes_max = match target.check(context, incidents).await {
             Ok(bytes_max) => bytes_max,
             Err(error) => return vec![Err(error); messages.len()],
         };
-        self.incidents.server_error().take();
+        incidents.server_error().take();
         if self.is_atomic && 1 < messages.len() {
             match self.send_atomic(messages, bytes_max).await {
                 Ok(stored) => return stored.into_iter().map(Ok).collect(),
-                Err(error @ BrokerError::Unreachable(_))
-                    if self.incidents.server_error().is_none() =>
-                {
+                Err(error @ BrokerError::Unreachable(_)) if incidents.server_error().is_none() => {
                     return vec![Err(error); messages.len()];
                 }
                 // One of the messages may be stored already, or is not valid. Alone, each gets its
@@ -122,8 +119,9 @@ impl NatsWriter {
         message: &Message,
         bytes_max: Option<usize>,
     ) -> Result<Stored, BrokerError> {
+        let Connection { context, incidents, .. } = &self.connection;
         let (subject, headers, payload) = self.parts(message, bytes_max)?;
-        let confirmed = match self.context.publish_with_headers(subject, headers, payload).await {
+        let confirmed = match context.publish_with_headers(subject, headers, payload).await {
             Ok(confirmation) => confirmation.await,
             Err(error) => Err(error),
         };
@@ -135,7 +133,7 @@ impl NatsWriter {
             }
             Err(error) => error,
         };
-        let reason = error.to_string();
+        let reason = self.in_target(&error);
         let answer = Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
         if answer.is_some_and(|it| TOO_LARGE.contains(&it.error_code())) {
             return Err(BrokerError::Permanent(reason));
@@ -144,7 +142,7 @@ impl NatsWriter {
             PublishErrorKind::MaxPayloadExceeded => BrokerError::Permanent(reason),
             PublishErrorKind::TimedOut
             | PublishErrorKind::BrokenPipe
-            | PublishErrorKind::MaxAckPending => match self.incidents.server_error().clone() {
+            | PublishErrorKind::MaxAckPending => match incidents.server_error().clone() {
                 Some(reason) => unanswered(reason),
                 None => BrokerError::Unreachable(reason),
             },
@@ -159,7 +157,7 @@ impl NatsWriter {
         messages: &[Message],
         bytes_max: Option<usize>,
     ) -> Result<Vec<Stored>, BrokerError> {
-        let client = self.context.client();
+        let client = self.connection.context.client();
         let (batch, n_messages) = (client.new_inbox(), messages.len() as u64);
         let mut reply = None;
         // The stream also stores the headers of the batch.
@@ -177,8 +175,10 @@ impl NatsWriter {
                 headers.insert(BATCH_COMMIT, "1");
                 let sent = client.request_with_headers(subject, headers, payload).await;
                 reply = Some(sent.map_err(|error| match error.kind() {
-                    RequestErrorKind::TimedOut | RequestErrorKind::Other => unreachable(error),
-                    _ => BrokerError::Retryable(error.to_string()),
+                    RequestErrorKind::TimedOut | RequestErrorKind::Other => {
+                        unreachable(self.in_target(&error))
+                    }
+                    _ => BrokerError::Retryable(self.in_target(&error)),
                 })?);
             }
         }
@@ -191,8 +191,13 @@ impl NatsWriter {
                 let stored = (first..=sequence).zip(partitions);
                 Ok(stored.map(|(at, partition)| stored_at(&stream, partition, at)).collect())
             }
-            Response::Err { error } => Err(BrokerError::Retryable(error.to_string())),
+            Response::Err { error } => Err(BrokerError::Retryable(self.in_target(&error))),
         }
+    }
+
+    /// Says which stream has failed. A writer knows only its subjects.
+    fn in_target(&self, error: &impl Error) -> String {
+        format!("the stream for {}.>: {error}", self.subject)
     }
 
     /// The server drops a message whose id it knows. The id of an event is only unique together with its topic and
@@ -277,8 +282,9 @@ fn stored_at(stream: &str, partition: u32, sequence: u64) -> Stored {
 
 /// Without this check, each batch would be refused, and its events would be sent one by one.
 async fn check_atomic(context: &Context, subject: &str) -> Result<(), BrokerError> {
-    let name = context.stream_by_subject(format!("{subject}.none")).await.map_err(unreachable)?;
-    let stream = context.get_stream(&name).await.map_err(unreachable)?;
+    let name = context.stream_by_subject(format!("{subject}.none")).await;
+    let name = name.map_err(|error| unreachable(format!("the stream for {subject}.>: {error}")))?;
+    let stream = find_stream(context, &name).await?;
     match stream.cached_info().config.allow_atomic_publish {
         true => Ok(()),
         false => Err(unreachable(format!("stream {name} does not allow atomic batches"))),

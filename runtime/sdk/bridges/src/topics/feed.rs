@@ -1,7 +1,7 @@
 //! Copies a topic of the broker into the log, for one group.
 //!
 //! An event is acknowledged to the broker only after it was handled and the broker has stored the
-//! events that its handler emitted. So the data of this process can be lost at any time.
+//! events that its handler emitted, and its dead letter. So the data of this process can be lost at any time.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -28,7 +28,6 @@ use crate::inbound::failure::{Failure, interrupted};
 use crate::inbound::publishing::{first_request, refuse};
 use crate::message::{Message, Received};
 use crate::topics::copies::Copies;
-use crate::topics::dead_letter;
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::Partitions;
 
@@ -60,9 +59,8 @@ pub(crate) struct Feed<P: Rebalancing> {
     pub(crate) bridge: Bridge,
     /// Whether a new group starts at the newest event.
     pub(crate) starts_at_end: bool,
-    /// Where the broker stores dead letters. The place must exist before the first dead letter, or
-    /// nothing would be committed.
-    pub(crate) dead_letters: String,
+    /// Sends the dead letters to the broker. While it cannot, only these events stay unacknowledged.
+    pub(crate) dead_letters: Arc<Bridge>,
     group: GroupName,
     pub(crate) is_broadcast: bool,
     /// Ends the name of the consumer, if each start of the service begins with the oldest event.
@@ -97,7 +95,7 @@ impl<P: Rebalancing> Feed<P> {
         bridge: Bridge,
         spec: &ServiceSpec,
         (copy, copies): (TopicName, Arc<Copies>),
-        dead_letters: String,
+        dead_letters: Arc<Bridge>,
         emitted: Vec<(GroupName, TopicName)>,
         drain_timeout: Duration,
     ) -> Self {
@@ -284,24 +282,32 @@ impl<P: Rebalancing> Feed<P> {
     }
 
     /// Finds out which events the group has settled, and when the broker has the events that their
-    /// handlers emitted.
+    /// handlers emitted, and their dead letters.
     async fn follow_group(&self, env: &ServiceEnv) -> Failure {
         let group = group_on(&self.group, self.is_broadcast, env.node);
-        let mut subscriptions = vec![(group, self.copy.clone())];
+        let sender = (self.dead_letters.group(), self.dead_letters.topic());
+        let mut subscriptions = vec![(group, self.copy.clone()), sender];
         subscriptions.extend(self.emitted.iter().cloned());
         let mut full_since = None;
+        let mut unsent = None;
         loop {
             let began = Instant::now();
             while began.elapsed() < self.commit_interval() {
                 sleep(HAND_OVER_INTERVAL).await;
             }
             let refused = self.partitions().take_refused();
+            // These are in their topic already, so they are below the end that is found next.
+            let dead = unsent.is_none().then(|| self.partitions().take_dead_letters());
             let mut progress = match find_progress(env, &subscriptions).await {
                 Ok(progress) => progress.into_iter(),
                 Err(failure) => return failure,
             };
             self.warn_of_window(&mut full_since);
             let settled = self.partitions().settle(&progress.next().unwrap_or_default());
+            let sent = progress.next().unwrap_or_default();
+            if let Some(events) = dead {
+                unsent = Some(UnsentDeadLetters { events, end: sent.end });
+            }
             let ends: Vec<_> = progress.map(|progress| progress.end).collect();
             let (mut reported, mut has_waited) = (Instant::now(), false);
             loop {
@@ -328,8 +334,18 @@ impl<P: Rebalancing> Feed<P> {
             let mut partitions = self.partitions();
             partitions.confirm(refused);
             partitions.confirm(settled);
+            if let Some(stored) = unsent.take_if(|unsent| sent.has_reached(unsent.end)) {
+                partitions.confirm_dead_letters(stored.events);
+            }
         }
     }
+}
+
+/// Events whose dead letters are on their way to the broker.
+struct UnsentDeadLetters {
+    events: Vec<Origin>,
+    /// The broker has all of them once their sender has reached this offset.
+    end: Offset,
 }
 
 /// The progress of groups that have just been created, or will be in a moment.
@@ -367,6 +383,7 @@ impl<P: Rebalancing> Copier<P> {
         for (_, topic) in &self.feed.emitted {
             self.env.publisher.topic(topic).await?;
         }
+        self.env.publisher.topic(&self.feed.dead_letters.topic()).await?;
         P::run(self).await?;
         Ok(())
     }
@@ -409,10 +426,10 @@ impl<P: Rebalancing> Copier<P> {
                     from.push(origin);
                 }
                 Err(reason) => {
-                    let topic = dead_letter::topic_of(&feed.copy).expect("checked at the start");
+                    let topic = feed.dead_letters.topic();
                     let refused = refuse(&feed.bridge, publisher, &topic, &reason, &received);
                     refused.await.map_err(unstored)?;
-                    feed.partitions().refuse(origin);
+                    feed.partitions().await_dead_letter(origin);
                 }
             }
         }

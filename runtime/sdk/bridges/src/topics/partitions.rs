@@ -5,7 +5,8 @@
 //! ```
 //!
 //! An event is settled once its group has finished with it, and confirmed once the broker has the
-//! events that the handler emitted. Each time that this process takes over a partition, a new
+//! events that the handler emitted. A dead letter stays open until the broker has it, like an event that is
+//! retried, so it holds back no other event. Each time that this process takes over a partition, a new
 //! session begins. Copies of an older session are not handled: another process has their events, or
 //! this process gets them again.
 
@@ -31,6 +32,8 @@ pub(crate) struct Partitions<R> {
     owned: BTreeMap<u32, Partition<R>>,
     /// Events that became dead letters. An operator may redrive them.
     dead: BTreeSet<Origin>,
+    /// Open events that only wait until the broker has their dead letters.
+    awaiting_dead_letter: Vec<Origin>,
     /// Copies that are not settled, with their size, by their offset in the log.
     copies: BTreeMap<Offset, (Origin, usize)>,
     /// Size of all these copies.
@@ -39,7 +42,7 @@ pub(crate) struct Partitions<R> {
     open_events_max: usize,
     /// No further event is read while the copies have this size.
     copy_bytes_max: usize,
-    /// Events that are settled without a copy: they could not be copied, or were repeated.
+    /// Events that are settled without a copy: they are instructions to the broker, or were repeated.
     refused: Vec<(Origin, R)>,
 }
 
@@ -86,6 +89,7 @@ impl<R> Partitions<R> {
             n_sessions: 0,
             owned: BTreeMap::new(),
             dead: BTreeSet::new(),
+            awaiting_dead_letter: Vec::new(),
             copies: BTreeMap::new(),
             copy_bytes: 0,
             open_events_max: OPEN_EVENTS_MAX,
@@ -210,7 +214,7 @@ impl<R> Partitions<R> {
         self.copy_bytes += n_bytes;
     }
 
-    /// Settles an event that cannot be copied.
+    /// Settles a message that needs no copy.
     pub(crate) fn refuse(&mut self, from: Origin) {
         let settled = self.settle_one(from);
         self.refused.extend(settled);
@@ -218,6 +222,22 @@ impl<R> Partitions<R> {
 
     pub(crate) fn take_refused(&mut self) -> Settled<R> {
         Settled(mem::take(&mut self.refused))
+    }
+
+    /// Keeps an event open whose dead letter is in the log, on its way to the broker.
+    pub(crate) fn await_dead_letter(&mut self, event: Origin) {
+        self.awaiting_dead_letter.push(event);
+    }
+
+    /// Takes the events that have begun to wait for their dead letters since the last call.
+    pub(crate) fn take_dead_letters(&mut self) -> Vec<Origin> {
+        mem::take(&mut self.awaiting_dead_letter)
+    }
+
+    /// The broker has the dead letters of these events, and everything that their handlers emitted.
+    pub(crate) fn confirm_dead_letters(&mut self, events: Vec<Origin>) {
+        let settled = events.into_iter().filter_map(|event| self.settle_one(event)).collect();
+        self.confirm(Settled(settled));
     }
 
     /// The event becomes a dead letter. If an operator redrives it, it may start here even if
@@ -259,7 +279,7 @@ impl<R> Partitions<R> {
         may_start
     }
 
-    /// Takes out the events that the group has settled.
+    /// Takes out the events that the group has settled, except dead letters.
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
         // The search looks only between the unsettled ranges, because most of a backlog is inside
         // them.
@@ -273,7 +293,15 @@ impl<R> Partitions<R> {
             start = next;
         }
         self.copy_bytes -= copies.iter().map(|(_, n_bytes)| n_bytes).sum::<usize>();
-        Settled(copies.into_iter().filter_map(|(from, _)| self.settle_one(from)).collect())
+        let mut settled = Vec::new();
+        for (from, _) in copies {
+            if self.dead.contains(&from) {
+                self.await_dead_letter(from);
+            } else {
+                settled.extend(self.settle_one(from));
+            }
+        }
+        Settled(settled)
     }
 
     fn settle_one(&mut self, from: Origin) -> Option<(Origin, R)> {

@@ -162,6 +162,26 @@ fn settled_events_can_be_redriven() {
     );
 }
 
+/// The broker cannot store a dead letter now. The other events must be acknowledged, and the dead letter must
+/// be read again if the process crashes.
+#[test]
+fn a_dead_letter_that_the_broker_lacks_holds_back_only_itself() {
+    let mut world = World::new();
+    world.read(3);
+    (0..3).for_each(|_| world.deliver(0));
+    world.partitions.dead_lettered(world.log[1].0);
+    let settled = world.partitions.settle(&world.progress());
+    world.partitions.confirm(settled);
+    assert_eq!(world.partitions.take_confirmed(0), [0, 2].map(Offset::new));
+    assert_eq!(world.partitions.position(0), Some(Offset::new(1)));
+    assert_eq!(world.partitions.n_open(0), 1, "it counts for the window");
+
+    let dead = world.partitions.take_dead_letters();
+    world.partitions.confirm_dead_letters(dead);
+    assert_eq!(world.partitions.take_confirmed(0), [Offset::new(1)]);
+    assert_eq!(world.partitions.position(0), Some(Offset::new(3)));
+}
+
 /// An event that was read before a partition was lost and regained comes again, after everything
 /// before it. If it was copied as well, it would be handled first.
 #[test]
