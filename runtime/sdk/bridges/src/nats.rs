@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use async_nats::jetstream::consumer::pull::MessagesErrorKind;
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use async_nats::jetstream::message::Info;
 use async_nats::jetstream::stream::RetentionPolicy;
@@ -277,6 +278,9 @@ impl NatsReader {
         (self.idle_floor, self.lost_pin) = (None, None);
         let (mut read, mut n_pending, mut last_sequence) = (Vec::new(), 0, 0);
         for message in batch.ok_or_else(|| unreachable("the subscription has ended"))? {
+            if message.as_ref().is_err_and(|it| it.kind() == MessagesErrorKind::NoResponders) {
+                self.connection.note_no_responders().await;
+            }
             let message = message.map_err(unreachable)?;
             let info = message.info().map_err(unreachable)?;
             if self.is_next(&message, &info).await? {

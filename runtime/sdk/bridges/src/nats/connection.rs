@@ -1,12 +1,15 @@
 //! Connections to NATS.
 //!
-//! The client connects to another server by itself when its socket closes. Two failures close no socket: a server
-//! that is frozen or has lost its power, and a server that is cut off from its cluster. Pings find the first, and a
-//! watchdog finds the second.
+//! The client connects to another server by itself when its socket closes. These failures close no socket:
+//!
+//! - The server is frozen, or has lost its power. Pings find that.
+//! - The server is cut off from its cluster. A watchdog finds that.
+//! - The server has lost only the routes for this account. Its requests then keep finding no responders.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::jetstream::{self, Context};
@@ -30,6 +33,9 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// This many failed probes in a row take longer than most elections of a leader.
 const PROBE_FAILURES_MAX: u32 = 3;
+/// A second request without responders after this time blames the server. Sooner, an election may still go on.
+/// Later, the two have different causes.
+const NO_RESPONDERS_FOR: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(60);
 
 pub(super) fn unreachable(error: impl ToString) -> BrokerError {
     BrokerError::Unreachable(error.to_string())
@@ -49,6 +55,22 @@ pub(super) struct Connection {
     _watchdog: Arc<JoinSet<()>>,
 }
 
+impl Connection {
+    /// The server knew no receiver for a request to a stream or a consumer. If that lasts, another server of the
+    /// cluster may know one.
+    pub(super) async fn note_no_responders(&self) {
+        let client = self.context.client();
+        let info = client.server_info();
+        if info.cluster.is_none() || !self.incidents.has_long_lacked_responders(Instant::now()) {
+            return;
+        }
+        warn!(server = info.server_name, "the NATS server finds no responders; connecting again");
+        if let Err(error) = client.force_reconnect().await {
+            debug!(%error, "the connection is closed already");
+        }
+    }
+}
+
 /// The incidents that the client reports apart from the results of requests.
 #[derive(Default)]
 pub(super) struct Incidents {
@@ -57,6 +79,7 @@ pub(super) struct Incidents {
     server_error: Mutex<Option<String>>,
     /// This user may not send the probe. That is no error of a reader or a writer.
     is_probe_forbidden: AtomicBool,
+    no_responders_since: Mutex<Option<Instant>>,
 }
 
 impl Incidents {
@@ -71,6 +94,16 @@ impl Incidents {
             Some(reason) => unreachable(format!("{error}; {reason}")),
             None => error,
         }
+    }
+
+    /// Notes a request without responders. After it has returned `true`, the time counts anew.
+    fn has_long_lacked_responders(&self, now: Instant) -> bool {
+        let mut since = self.no_responders_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let lasted = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
+        if lasted >= NO_RESPONDERS_FOR.start {
+            *since = Some(now);
+        }
+        NO_RESPONDERS_FOR.contains(&lasted)
     }
 
     fn record(&self, event: &Event) {
@@ -159,4 +192,20 @@ async fn reaches_leader(client: &Client) -> bool {
 
 fn is_about_probe(server_error: &str) -> bool {
     is_forbidden(server_error) && server_error.contains(PROBE_SUBJECT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Neither one election nor two elections far apart may cost a connection.
+    #[test]
+    fn only_a_lasting_lack_of_responders_blames_the_server() {
+        let (incidents, began) = (Incidents::default(), Instant::now());
+        let is_blamed =
+            |secs: &u64| incidents.has_long_lacked_responders(began + Duration::from_secs(*secs));
+        let blamed: Vec<u64> =
+            [0, 9, 100, 105, 110, 115, 120].into_iter().filter(is_blamed).collect();
+        assert_eq!(blamed, [110, 120]);
+    }
 }

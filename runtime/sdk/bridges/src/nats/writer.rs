@@ -133,6 +133,9 @@ impl NatsWriter {
             }
             Err(error) => error,
         };
+        if error.kind() == PublishErrorKind::StreamNotFound {
+            self.connection.note_no_responders().await;
+        }
         let reason = self.in_target(&error);
         let answer = Error::source(&error).and_then(|it| it.downcast_ref::<jetstream::Error>());
         if answer.is_some_and(|it| TOO_LARGE.contains(&it.error_code())) {
