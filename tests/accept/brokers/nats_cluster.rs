@@ -169,7 +169,7 @@ fn services_and_bridges_leave_a_killed_server() {
     );
 }
 
-/// Such a server still answers pings, so the client has no reason to leave it.
+/// The server loses some or all of its routes. It still answers pings, so the client has no reason to leave it.
 #[test]
 #[ignore = "broker"]
 fn services_and_bridges_leave_a_server_that_is_cut_off_from_its_cluster() {
@@ -273,6 +273,9 @@ fn a_missing_stream_for_dead_letters_delays_only_dead_letters() {
     assert_eq!(n_unacked(&cluster), 1, "the broker does not have the dead letter yet");
 
     cluster.servers[0].start();
-    becomes(FAILOVER_MAX, 0, || n_unacked(&cluster));
+    // A server that has just started can answer with zeros, so the number of unacknowledged events would not do.
+    becomes(FAILOVER_MAX, json!(4), || {
+        cluster.consumer("orders", "tidings-payment-0")["ack_floor"]["stream_seq"].take()
+    });
     assert_eq!(cluster.stream(DEAD_LETTERS)["state"]["messages"], 1);
 }
