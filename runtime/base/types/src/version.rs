@@ -15,9 +15,9 @@ pub struct ClusterVersion(u16);
 
 impl ClusterVersion {
     /// The version of tidings 0.1. Every log begins with it, so it never changes.
-    pub const FIRST: Self = Self(15);
+    pub const FIRST: Self = Self(16);
     /// The newest version that this program knows.
-    pub const NEWEST: Self = Self(15);
+    pub const NEWEST: Self = Self(16);
 
     pub const fn new(number: u16) -> Self {
         Self(number)
