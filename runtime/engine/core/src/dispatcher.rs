@@ -52,6 +52,8 @@ mod group_members;
 mod handler_speed;
 mod in_flight;
 mod isolation;
+#[cfg(test)]
+mod isolation_test;
 mod key_commits;
 mod key_table;
 mod log_scan;

@@ -634,7 +634,8 @@ impl World {
     pub(super) fn pass(&mut self, millis: u64) {
         self.now_ms += millis;
         self.wake();
-        if self.is_leading && self.detector_wake_ms <= self.now_ms {
+        // A lone node has no failure detector.
+        if self.is_leading && !self.is_instant && self.detector_wake_ms <= self.now_ms {
             self.check_members();
         }
         for node in self.processes.keys().copied().collect::<Vec<_>>() {
