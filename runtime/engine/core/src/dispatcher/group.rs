@@ -415,11 +415,12 @@ impl GroupDispatcher {
     }
 
     /// A process runs the possible poison events of one group at a time, so that its crash is blamed on
-    /// few events.
+    /// few events. A group without workers takes no turn: its service may wait for a read model that needs the turn.
     fn give_poison_events_their_turn(&mut self, may_deliver: bool, step: &mut StepContext<'_>) {
         let is_its_turn = step.poison_turns.is_free(step.group, self.members.crash_domains());
-        let n_at_once = self.members.workers().max().unwrap_or_default() / WORKERS_PER_POISON_EVENT;
-        self.scheduler.open_poison_event_gate(may_deliver && is_its_turn, n_at_once);
+        let n_workers = self.members.workers().max().unwrap_or_default();
+        let may_start = may_deliver && is_its_turn && n_workers > 0;
+        self.scheduler.open_poison_event_gate(may_start, n_workers / WORKERS_PER_POISON_EVENT);
         if self.scheduler.runs_poison_events() {
             step.poison_turns.hold(step.group, &self.members.crash_domains().collect::<Vec<_>>());
         } else {

@@ -199,6 +199,24 @@ fn poison_events_are_delivered_alone() {
     assert!(world.started.iter().all(|seen| (seen.0, seen.2) != (group, Offset::new(3))));
 }
 
+/// After a crash, a service has no workers until the read model of its process has caught up. If it took the turn,
+/// a read model with a possible poison event would never catch up.
+#[test]
+fn group_without_workers_takes_no_poison_turn() {
+    let (mut world, waiting, topic) = paused_world(1);
+    let read_model = world.groups[1];
+    world.command(Command::SetPaused { group: read_model, is_paused: true });
+    world.lose_worker(NODE, waiting, WorkerId::new(0));
+    world.publish_keyed(topic, &["a"]);
+    for group in [waiting, read_model] {
+        let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
+        world.command(Command::ReportCrash { events: vec![poison_event] });
+        world.command(Command::SetPaused { group, is_paused: false });
+    }
+    assert_eq!(world.holder(read_model, topic, Offset::ZERO), Some(NODE));
+    world.finish();
+}
+
 /// The member that handles a possible poison event crashes, and is not restarted yet.
 fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId, NodeId) {
     let mut world = World::with_nodes(7, 1, 3);
