@@ -323,10 +323,9 @@ impl SupervisorActor {
         }
         let now = self.context.shared.clock.now();
         self.show(state, |status| status.set_health(health, now));
-        if health != before {
-            let is_down = matches!(health, Health::Down(_));
-            self.context.shared.read_models.set_down(&state.name, is_down, now);
-        }
+        // `before` does not tell whether this is a change: a service begins as healthy in each new group.
+        let is_down = matches!(health, Health::Down(_));
+        self.context.shared.read_models.set_down(&state.name, is_down, now);
         let Some(source) = self.spec.source.as_ref().filter(|_| !self.spec.is_broadcast) else {
             return;
         };
