@@ -13,6 +13,7 @@ use tidings_api::{
 };
 use tidings_node::shared::bridge_status::{bridge_group, bridge_name};
 
+use crate::problems::failed_events::{PAUSED_KEYS, RETRYING};
 use crate::problems::group::GroupProblems;
 use crate::problems::instance::of_instances;
 use crate::problems::losses::EVENTS_LOST;
@@ -24,6 +25,7 @@ pub(crate) mod cycle;
 pub(crate) mod disk;
 pub(crate) mod duplicates;
 pub(crate) mod erasures;
+pub(crate) mod failed_events;
 mod group;
 mod instance;
 pub(crate) mod log;
@@ -249,12 +251,13 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     if 0 < n_paused {
         problems.push(ProblemInfo {
             severity: 2,
-            kind: "paused_keys".to_owned(),
+            kind: PAUSED_KEYS.to_owned(),
             title: format!(
                 "{service}: {} for an operator",
                 count(n_paused, "event waits", "events wait")
             ),
-            detail: "All attempts failed. Later events with the same key wait too.".to_owned(),
+            detail: "No further attempt is planned. Later events with the same key wait too."
+                .to_owned(),
             ..base.clone()
         });
     }
@@ -262,7 +265,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         let n_events = count(n_retrying - n_paused, "event", "events");
         problems.push(ProblemInfo {
             severity: 1,
-            kind: "retrying".to_owned(),
+            kind: RETRYING.to_owned(),
             title: format!("{service}: {n_events} retrying"),
             detail: "They are retried with back-off, which blocks only events with the same key."
                 .to_owned(),

@@ -26,6 +26,7 @@ use crate::lock::lock;
 use crate::problems::cell::{divided_states, unlisted_topics};
 use crate::problems::credentials::expiring_credentials;
 use crate::problems::cycle::event_cycle;
+use crate::problems::failed_events::with_own_errors;
 use crate::problems::losses::{loss_incident, loss_problems};
 use crate::problems::schedule::{overdue_schedules, schedule_full, schedules_ahead};
 use crate::problems::{
@@ -133,7 +134,8 @@ impl Admin {
         let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
-        let mut problems = problems(&nodes, &instances, &groups, &bridges);
+        let found = problems(&nodes, &instances, &groups, &bridges);
+        let mut problems = self.node.read_state(move |state| with_own_errors(state, found)).await?;
         if let Some(leader) = view.bridges_of_leader() {
             problems.extend(unread_sources(leader, &groups, &bridges));
         }
