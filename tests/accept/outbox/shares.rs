@@ -8,7 +8,7 @@ fn insert_clicks(first: u64, last: u64) -> String {
     insert_all(first..=last).replace("'t'", "'clicks'")
 }
 
-/// The node is killed while the rows are parked, and the retention of the log ends meanwhile.
+/// The node is killed while the rows are parked. Meanwhile the retention of the log ends, and the key of a row is erased.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
@@ -37,6 +37,11 @@ fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
     shop.sql(&insert_all(11..=20));
     shop.assert_published(0..=20);
     becomes(PATIENCE, Some(1_600), || shop.bridge()["lag"].as_u64());
+    shop.sql(
+        "insert into tidings.outbox (topic, type, key, data) values ('clicks', 'a.v1', 'ada', '0')",
+    );
+    shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &["ada"]);
+    shop.node.run("erase --key ada --yes");
 
     disk.free();
     shop.sql(&insert_clicks(1_601, 1_700));

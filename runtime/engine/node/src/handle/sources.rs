@@ -4,12 +4,14 @@
 //! it asks for the position again. Readers need no lock: of two batches after one position, the log refuses the second.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
 pub use tidings_state_machine::ErasedKeys;
 use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
+use tidings_types::erasure::Erasure;
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
@@ -17,6 +19,7 @@ use tidings_types::layout::command::Command;
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::limits::EVENT_BYTES_MAX;
 use tidings_types::name::{GroupName, TopicName};
+use tidings_types::offset::LogIndex;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
@@ -123,6 +126,18 @@ impl NodeHandle {
     /// If the node has stopped or does not answer.
     pub async fn erased_keys(&self) -> Result<ErasedKeys, CommandError> {
         Ok(self.read_state(|state| state.erased_keys()).await?)
+    }
+
+    /// The remembered erasures from this wall time on, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn erasures_since(&self, wall_ms: u64) -> Result<Vec<Arc<Erasure>>, CommandError> {
+        let erasures = self.read_state(move |state| {
+            let remembered = state.erasures_after(LogIndex::new(0));
+            remembered.filter(|it| it.cut.wall_ms >= wall_ms).cloned().collect::<Vec<_>>()
+        });
+        Ok(erasures.await?)
     }
 
     /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.

@@ -174,7 +174,8 @@ impl<'a> Relay<'a> {
         let Outbox { name, source, status, .. } = self.outbox;
         self.wait_for_rate(rows.len()).await?;
         let mut batch = self.progress.next_batch();
-        let cut_at = batch::fill(self.outbox, self.node, &mut batch, &mut rows).await?;
+        let published = self.progress.published();
+        let cut_at = batch::fill(self.outbox, self.node, published, &mut batch, &mut rows).await?;
         let through = cut_at.unwrap_or(end);
         advance(&mut next, through);
         next.store_with(&mut batch, &self.progress);

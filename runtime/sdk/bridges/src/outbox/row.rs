@@ -83,10 +83,14 @@ impl Row {
         self.fields.as_new(0)
     }
 
-    /// Whether the row is older than an erasure of its key. Its position is the time in microseconds at which a relay
-    /// has collected it.
+    /// When a relay has collected the row, in milliseconds since 1970. Its position is that time in microseconds.
+    pub(super) const fn collected_ms(&self) -> u64 {
+        self.position / 1_000
+    }
+
+    /// Whether the row is older than an erasure of its key.
     pub(super) fn is_erased(&self, erased: &ErasedKeys) -> bool {
-        erased.covers(&self.topic, self.fields.key.as_bytes(), self.position / 1_000)
+        erased.covers(&self.topic, self.fields.key.as_bytes(), self.collected_ms())
     }
 
     pub(super) fn headers(&self) -> Vec<(&str, &str)> {
