@@ -67,6 +67,14 @@ fn the_credential_of_an_outbox_limits_its_topics_and_its_end_stops_the_rows() {
     let [report] = shop.node.events(REFUSED).try_into().unwrap();
     assert_contains(&report.to_string(), "team may not publish to the topic clicks");
 
+    shop.node.run("consume mail --topic t -n 1 -- true");
+    shop.sql(
+        r#"insert into tidings.outbox (topic, type, data, headers)
+           values ('t', 'a.v1', '0', '{"causationid":"1","source":"mail"}')"#,
+    );
+    let reports = wait_for_events(&shop.node, REFUSED, 2);
+    assert_contains(&reports[1].to_string(), "in the name of the group mail");
+
     shop.node.run("credential limit team --publish-rate 10");
     shop.sql(&insert_all(2..=900));
     shop.assert_published(1..=900);

@@ -1,16 +1,18 @@
 //! Turns rows into one batch for the log. A row that is refused becomes a report, and holds up no other row.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_node::handle::sources::{Destination, SourceBatch};
+use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
 use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::event::NewEvent;
 use tidings_types::id::TopicId;
-use tidings_types::name::TopicName;
+use tidings_types::layout::headers::claimed_emitters;
+use tidings_types::name::{GroupName, TopicName};
 use tracing::warn;
 
 use crate::outbox::failure::Failure;
@@ -32,6 +34,7 @@ pub(super) async fn fill(
     batch: &mut SourceBatch,
     rows: &mut Vec<Row>,
 ) -> Result<Option<u64>, Failure> {
+    check_emitters(outbox, node, rows).await?;
     let topics = check(outbox, node, rows).await?;
     let erased = node.erased_keys().await?;
     rows.retain(|row| !row.is_erased(&erased));
@@ -111,6 +114,40 @@ async fn report_topic(outbox: &Outbox, node: &NodeHandle) -> Result<Option<Topic
     };
     warn!(outbox = outbox.name, %refused, "refused rows get no reports");
     Ok(None)
+}
+
+/// Refuses the rows that claim to be emitted by a group which the credential of the outbox does not cover. The name of
+/// the outbox is the default source, and an operator has chosen it.
+async fn check_emitters(
+    outbox: &Outbox,
+    node: &NodeHandle,
+    rows: &mut [Row],
+) -> Result<(), CommandError> {
+    let Some(credential) = &outbox.config.publish_as else { return Ok(()) };
+    let mut claimed = BTreeSet::<GroupName>::new();
+    for row in &*rows {
+        claimed.extend(claimed_emitters(&row.headers()));
+    }
+    claimed.retain(|group| group.as_str() != outbox.name.as_str());
+    if claimed.is_empty() {
+        return Ok(());
+    }
+    let name = credential.clone();
+    let foreign = node.read_state(move |state| {
+        let permissions = &state.credential(&name)?.permissions;
+        claimed.retain(|group| state.is_foreign_group(group, permissions));
+        Some(claimed)
+    });
+    // Without the credential, the check of their topics makes the rows wait.
+    let Some(foreign) = foreign.await? else { return Ok(()) };
+    for row in rows.iter_mut().filter(|row| row.refusal.is_none()) {
+        let groups = claimed_emitters(&row.headers());
+        if let Some(group) = groups.into_iter().find(|group| foreign.contains(group)) {
+            let forbidden = Forbidden::Emitter { credential: credential.clone(), group };
+            row.refusal = Some(forbidden.to_string());
+        }
+    }
+    Ok(())
 }
 
 /// Refuses the rows that their topics do not take, and returns the topics of the other rows.
