@@ -2,9 +2,9 @@
 
 use std::error::Error;
 use std::iter::successors;
-use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use httpdate::parse_http_date;
 use reqwest::header::{CONTENT_TYPE, DATE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
@@ -39,36 +39,53 @@ const OWN_HEADERS: [&str; 6] = [
 ];
 
 pub(super) struct HttpReceiver {
-    client: Client,
+    config: WebhookConfig,
     url: Url,
-    timeout: Duration,
+    current: Mutex<TrustingClient>,
     redaction: Redaction,
+}
+
+/// A client, and the content of `ca_file` with which it was made. `None` stands for the authorities of the system.
+struct TrustingClient {
+    client: Client,
+    pem: Option<Vec<u8>>,
 }
 
 impl HttpReceiver {
     pub(super) fn new(config: &WebhookConfig) -> Result<Self, String> {
         let url = Url::parse(config.url.expose()).map_err(|error| format!("url: {error}"))?;
-        let client = Client::builder()
-            .tls_backend_preconfigured(tls(&url, &config.ca_file)?)
-            .user_agent(concat!("tidings/", env!("CARGO_PKG_VERSION")))
-            .default_headers(headers(config)?)
-            // Only the operator chooses who gets the events.
-            .redirect(redirect::Policy::none())
-            .timeout(config.timeout)
-            // It must end first, so that a silent host is not taken for a slow answer.
-            .connect_timeout(CONNECT_TIMEOUT.min(config.timeout * 9 / 10))
-            .pool_idle_timeout(IDLE_TIME_MAX)
-            .build()
-            .map_err(causes)?;
+        let pem = if config.ca_file.as_os_str().is_empty() {
+            None
+        } else {
+            Some(fs::read(&config.ca_file).map_err(|error| unreadable(config, &error))?)
+        };
+        let client = new_client(config, &url, pem.as_deref())?;
         let redaction = Redaction::new(&credentials(&client, &url, config)?);
-        Ok(Self { client, url, timeout: config.timeout, redaction })
+        let current = Mutex::new(TrustingClient { client, pem });
+        Ok(Self { config: config.clone(), url, current, redaction })
+    }
+
+    /// The client that trusts the present content of `ca_file`. Like the secrets, the file is read for each request.
+    async fn client(&self) -> Result<Client, String> {
+        let pem = if self.config.ca_file.as_os_str().is_empty() {
+            None
+        } else {
+            let read = tokio::fs::read(&self.config.ca_file).await;
+            Some(read.map_err(|error| unreadable(&self.config, &error))?)
+        };
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.pem != pem {
+            let client = new_client(&self.config, &self.url, pem.as_deref())?;
+            *current = TrustingClient { client, pem };
+        }
+        Ok(current.client.clone())
     }
 
     fn describe(&self, error: reqwest::Error) -> NoAnswer {
         if error.is_connect() {
             NoAnswer::NotSent(format!("the receiver cannot be reached: {}", causes(error)))
         } else if error.is_timeout() {
-            let timeout = show_duration(self.timeout);
+            let timeout = show_duration(self.config.timeout);
             NoAnswer::Interrupted(format!("the receiver has not answered within {timeout}"))
         } else {
             NoAnswer::Interrupted(format!("the receiver has not answered: {}", causes(error)))
@@ -82,7 +99,8 @@ impl Receiver for HttpReceiver {
     }
 
     async fn post(&self, Request { headers, body }: Request) -> Result<Answer, NoAnswer> {
-        let request = self.client.post(self.url.clone()).headers(headers).body(body);
+        let client = self.client().await.map_err(NoAnswer::NotSent)?;
+        let request = client.post(self.url.clone()).headers(headers).body(body);
         let response = request.send().await.map_err(|error| self.describe(error))?;
         let status = response.status();
         let retry_after = retry_after(response.headers(), SystemTime::now());
@@ -90,6 +108,25 @@ impl Receiver for HttpReceiver {
         let is_complete = timeout(BODY_TIME_MAX, read(response, &mut body)).await == Ok(true);
         Ok(Answer { status, retry_after, excerpt: self.redaction.excerpt(&body, is_complete) })
     }
+}
+
+fn new_client(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<Client, String> {
+    Client::builder()
+        .tls_backend_preconfigured(tls(config, url, pem)?)
+        .user_agent(concat!("tidings/", env!("CARGO_PKG_VERSION")))
+        .default_headers(headers(config)?)
+        // Only the operator chooses who gets the events.
+        .redirect(redirect::Policy::none())
+        .timeout(config.timeout)
+        // It must end first, so that a silent host is not taken for a slow answer.
+        .connect_timeout(CONNECT_TIMEOUT.min(config.timeout * 9 / 10))
+        .pool_idle_timeout(IDLE_TIME_MAX)
+        .build()
+        .map_err(causes)
+}
+
+fn unreadable(config: &WebhookConfig, error: &io::Error) -> String {
+    format!("ca_file {}: {error}", config.ca_file.display())
 }
 
 /// Reads the start of a body, and returns whether that was all of it.
@@ -152,12 +189,13 @@ fn credentials(client: &Client, url: &Url, config: &WebhookConfig) -> Result<Vec
     Ok(decoded.chain(parts.iter().map(ToString::to_string)).collect())
 }
 
-fn tls(url: &Url, ca_file: &Path) -> Result<ClientConfig, String> {
-    let authorities = if ca_file.as_os_str().is_empty() {
-        rustls_native_certs::load_native_certs().certs
-    } else {
-        let read = CertificateDer::pem_file_iter(ca_file).and_then(Iterator::collect);
-        read.map_err(|error| format!("ca_file {}: {error}", ca_file.display()))?
+fn tls(config: &WebhookConfig, url: &Url, pem: Option<&[u8]>) -> Result<ClientConfig, String> {
+    let authorities = match pem {
+        None => rustls_native_certs::load_native_certs().certs,
+        Some(pem) => {
+            let parsed = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+            parsed.map_err(|error| format!("ca_file {}: {error}", config.ca_file.display()))?
+        }
     };
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(authorities);
@@ -191,6 +229,21 @@ mod tests {
         assert_eq!(seconds(&at("12:02"), ""), Some(120));
         assert_eq!(seconds(&at("09:02"), &at("09:01")), Some(60));
         assert_eq!([&at("11:59"), "-1", "soon"].map(|value| seconds(value, "")), [None; 3]);
+    }
+
+    #[tokio::test]
+    async fn a_changed_ca_file_applies_to_the_next_request() {
+        let folder = tempfile::tempdir().unwrap();
+        let ca_file = folder.path().join("ca.pem");
+        fs::write(&ca_file, "").unwrap();
+        let url = Secret::new("http://127.0.0.1/hooks");
+        let config = WebhookConfig { url, ca_file: ca_file.clone(), ..Default::default() };
+        let receiver = HttpReceiver::new(&config).unwrap();
+
+        fs::write(&ca_file, "-----BEGIN CERTIFICATE-----\n").unwrap();
+        assert!(receiver.client().await.unwrap_err().starts_with("ca_file "));
+        fs::write(&ca_file, "\n").unwrap();
+        assert!(receiver.client().await.is_ok());
     }
 
     #[test]
