@@ -129,7 +129,9 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
         let n_bytes = 2 * (to_json(&record).len() + RECORD_OVERHEAD_BYTES);
         node.shares().count_audit(credential, n_bytes as u32)?;
     }
-    if matches!(route, Route::ContinueWithout | Route::DrainNode) || is_backup(route) {
+    if is_backup(route) {
+        try_to_store_backup(node, record.clone()).await;
+    } else if matches!(route, Route::ContinueWithout | Route::DrainNode) {
         // These must also work while the cluster can store nothing.
         try_to_store(node, record.clone()).await;
     } else {
@@ -266,6 +268,21 @@ async fn store(node: &NodeHandle, record: &AuditRecord) -> Result<(), CommandErr
 async fn try_to_store(node: &NodeHandle, record: AuditRecord) {
     let owned = node.clone();
     let _ = timeout(WAIT_MAX, node.core().spawn(async move { store(&owned, &record).await })).await;
+}
+
+/// A backup is needed most when the cluster can store nothing. So it goes ahead, and a missing record is an incident.
+async fn try_to_store_backup(node: &NodeHandle, record: AuditRecord) {
+    let owned = node.clone();
+    let storing = node.core().spawn(async move {
+        if let Err(error) = store(&owned, &record).await {
+            owned.note_unaudited_backup(&format!(
+                "{}: {}; the audit topic may lack its record: {error}",
+                record.operator(),
+                record.action
+            ));
+        }
+    });
+    let _ = timeout(WAIT_MAX, storing).await;
 }
 
 fn not_recorded(error: CommandError) -> Problem {

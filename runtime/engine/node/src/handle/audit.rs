@@ -9,6 +9,7 @@ use tidings_types::name::TopicName;
 
 use crate::error::CommandError;
 use crate::handle::NodeHandle;
+use crate::telemetry::observer::IncidentKind;
 
 impl NodeHandle {
     /// Commits an event to the audit topic, which is created with its first event. The event has no key, so no erasure
@@ -31,5 +32,15 @@ impl NodeHandle {
         records.push_with(&event, DuplicateCheck::Off);
         let records = records.finish_compressed(topic);
         self.commands.run(Command::AppendAudit { records }).await.map(drop)
+    }
+
+    /// Tells operators that a backup has gone ahead without its record in the audit topic.
+    pub fn note_unaudited_backup(&self, message: &str) {
+        self.shared.observer.incident(
+            self.wall_ms(),
+            IncidentKind::BackupNotAudited,
+            None,
+            message,
+        );
     }
 }

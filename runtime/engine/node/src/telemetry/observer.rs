@@ -50,6 +50,7 @@ pub enum IncidentKind {
     InstanceLost,
     EventIsolated,
     EventsMissed,
+    BackupNotAudited,
 }
 
 impl IncidentKind {
@@ -69,6 +70,7 @@ impl IncidentKind {
             Self::InstanceLost => "instance_lost",
             Self::EventIsolated => "event_isolated",
             Self::EventsMissed => "events_missed",
+            Self::BackupNotAudited => "backup_not_audited",
         }
     }
 }
