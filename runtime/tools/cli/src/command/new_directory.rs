@@ -75,7 +75,7 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
     output
         .hint("stop all nodes of the old cluster for good: two of them can still form a majority");
     output.hint(
-        "restart every instance; its credential stays valid, and it needs an empty data directory",
+        "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
     );
     if 0 < summary.broadcast_groups {
         let groups = count_noun(summary.broadcast_groups, "group");

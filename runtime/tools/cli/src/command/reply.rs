@@ -23,6 +23,22 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let Args { event: EventRef { topic, offset, .. }, id, from } = args;
     let request = StoredRequest { group: from, topic, offset, id };
     let answer = context.client()?.wait_for_reply(&request).await?;
+    // Unlike a publish, this command does not know that the event is stored.
+    if answer.outcome == Some(RequestOutcome::Unavailable) {
+        let StoredRequest { group, topic, offset, id } = &request;
+        return Err(CliError::Node {
+            exit: 1,
+            code: "T0640",
+            what: format!(
+                "the reply is unavailable: it is no longer kept, or {topic}@{offset} is no request of this caller \
+                 to {group} with this id"
+            ),
+            help: format!(
+                "`tidings event {}` shows whether the event is stored, and how it was handled",
+                shell_quote(id)
+            ),
+        });
+    }
     show(context, &request.group, &answer)
 }
 
