@@ -4,10 +4,11 @@ import type { Client } from "./client.js";
 import type { EmitOptions, HookCx, Item, StateCx } from "./cx.js";
 import { Unstorable } from "./errors.js";
 import { type EventType, type RawEvent, encodeEvent, encodeRaw } from "./event.js";
+import { encodeInput } from "./input.js";
 import { type Log, type Logger, logWith } from "./log.js";
 import { bytesOf } from "./payload.js";
 import type { Effects, LeasedEvent, NewEvent } from "./protocol.js";
-import { type Schema, encodeInput } from "./schema.js";
+import type { Schema } from "./schema.js";
 import { type Duration, millis } from "./time.js";
 import { injectTrace } from "./tracing.js";
 

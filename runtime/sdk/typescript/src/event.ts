@@ -3,9 +3,10 @@
 import { randomUUID } from "node:crypto";
 import { isAnyArrayBuffer, isUint8Array } from "node:util/types";
 import { DataError, PlanError } from "./errors.js";
+import { encodeInput } from "./input.js";
 import { type Json, isRecord, toJson } from "./json.js";
 import type { NewEvent } from "./protocol.js";
-import { type Input, type Output, type Schema, decode, encodeInput } from "./schema.js";
+import { type Input, type Output, type Schema, decode } from "./schema.js";
 
 type Key = string | number | bigint;
 

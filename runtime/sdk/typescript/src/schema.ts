@@ -97,19 +97,6 @@ function validate(schema: Schema, json: Json, name: string): unknown {
   throw new DataError(issues.join("; "));
 }
 
-/** Encodes an event or a reply. Defaults are filled in and unknown fields removed, as the schema says. */
-export function encodeInput(schema: Schema, input: unknown, name: string): Json {
-  const json = toJson(input, name);
-  const output = decode(schema, json, name);
-  if (isDeepStrictEqual(output, json)) return json;
-  try {
-    return encodeOutput(schema, output, name);
-  } catch {
-    // A transform has no way back, so only the input gives its reader the same value.
-    return json;
-  }
-}
-
 /** Encodes a decoded value, such as a state, and proves that decoding gives the same value again. */
 export function encodeOutput(schema: Schema, output: unknown, name: string): Json {
   try {

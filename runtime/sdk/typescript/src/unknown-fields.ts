@@ -2,7 +2,7 @@
 //
 // Such a field has either been renamed, or a later release has added it. If the stored state also lacks a field of the
 // schema, it may have been renamed, and no handler must see the default in its place. Otherwise the field is written
-// back as it was, which lets an older release run beside a newer one, or after it.
+// back as it was, which lets an older release run beside a newer one, or after it. In a new event, it is refused.
 
 import { DataError } from "./errors.js";
 import { type Json, type Path, at, copy, isRecord, put, stringify } from "./json.js";

@@ -8,9 +8,10 @@ import { testCx } from "tidings/testing";
 import * as v from "valibot";
 import { z } from "zod";
 import { describe } from "../dist/errors.js";
+import { encodeInput } from "../dist/input.js";
 import { parse, stringify, toJson } from "../dist/json.js";
 import { jsonSchemaOf } from "../dist/json-schema.js";
-import { decode, encodeInput, encodeOutput } from "../dist/schema.js";
+import { decode, encodeOutput } from "../dist/schema.js";
 import { StateCodec } from "../dist/state.js";
 import { millis } from "../dist/time.js";
 import { Add, COUNT, Noted } from "./support.mts";
@@ -81,10 +82,27 @@ test("values that JSON would change are refused", () => {
   }
 });
 
-test("an event gets its defaults, loses unknown fields, and is transformed once", () => {
-  assert.deepEqual(encodeInput(z.object({ n: z.int().default(1) }), { password: "x" }, "data"), {
-    n: 1,
-  });
+test("an event must have no field that its schema would drop", () => {
+  const order = { id: "a", at: "1970-01-01T00:00:00.007Z", lines: [{ n: 1, note: "x" }] };
+  for (const schema of [LIBRARIES.zod, LIBRARIES.valibot])
+    assert.throws(() => encodeInput(schema, order, "data"), /data\.lines\.0\.note would be lost/);
+  assert.deepEqual(encodeInput(LIBRARIES.arktype, order, "data"), order);
+
+  const withPassword = { key: "a", by: 1, password: "x" };
+  assert.throws(
+    () => testCx().emit(Add, withPassword),
+    (error) => describe(error).includes("data.password would be lost"),
+  );
+  // The schema reads the first field, and the second has no value.
+  const Renamed = z.preprocess(
+    ({ total, cents }: { total?: unknown; cents?: unknown }) => ({ cents: cents ?? total }),
+    z.object({ cents: z.int() }),
+  );
+  assert.deepEqual(encodeInput(Renamed, { total: 5, note: null }, "data"), { cents: 5 });
+});
+
+test("an event gets its defaults, and is transformed once", () => {
+  assert.deepEqual(encodeInput(z.object({ n: z.int().default(1) }), {}, "data"), { n: 1 });
   assert.equal(
     encodeInput(
       z.int().transform((euros) => euros * 100),
