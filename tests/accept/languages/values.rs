@@ -78,6 +78,12 @@ pub(super) fn a_field_of_a_later_release_survives_a_rollback(it: &Deployment) {
     wait_until_event_is(it, "later-2", "settled");
     let expected = json!({"cents": 7, "owner": owner, "lines": [], "tier": ["gold", null]});
     assert_eq!(state_of(it, "later"), expected);
+
+    // The optional phone may be absent, but a field without a value cannot be that phone under another name.
+    set_state(it, "sparse", r#"{"cents":5,"owner":{"name":"Ann","id":null},"lines":[]}"#);
+    it.publish("ledger", [entry("sparse", "sparse", "add")]);
+    wait_until_event_is(it, "sparse", "settled");
+    assert_eq!(state_of(it, "sparse")["owner"].get("id"), Some(&Value::Null));
 }
 
 /// In each key, the second of three entries cannot be stored or decoded. The third must not overtake it.

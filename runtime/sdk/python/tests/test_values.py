@@ -201,6 +201,17 @@ def test_a_renamed_field_needs_an_alias_or_an_upgrade() -> None:
                 state_type_of(model, version).decode(1, b'{"total":500}')
 
 
+def test_a_new_field_without_a_value_is_no_renamed_optional_field() -> None:
+    class Sparse(TypedDict):
+        cents: NotRequired[int]
+
+    state_type = state_type_of(Sparse, 1)
+    loaded = state_type.load(1, b'{"tier":null}')
+    assert state_type.encode_change({"cents": 1}, loaded) == b'{"cents":1,"tier":null}'
+    with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
+        state_type_of(Cached, 1).decode(1, b'{"tier":null}')
+
+
 def test_a_state_that_was_only_read_is_stored_only_if_a_value_was_made_up() -> None:
     class Labelled(Cached):
         label: UUID = Field(default_factory=uuid4)

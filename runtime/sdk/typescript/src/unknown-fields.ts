@@ -45,10 +45,12 @@ export function findKeepable(schema: Schema, stored: Json, known: Json): Unknown
   const absent = absentFields(schema, stored);
   return unknown.filter(({ path, value }) => {
     // An optional field is often absent, so it counts only in the object of an unknown field.
-    const missing = absent.get(JSON.stringify(path.slice(0, -1))) ?? defaulted;
+    // A `null` has no value that it could have lost.
+    const optional = value === null ? undefined : absent.get(JSON.stringify(path.slice(0, -1)));
+    const missing = optional ?? defaulted;
     if (missing) {
       throw new DataError(
-        `${textOf(path)} would be lost, and ${textOf(missing)} is missing; to rename a field, raise \`version\` and convert it in \`upgrade\``,
+        `${textOf(path)} would be lost, and ${textOf(missing)} is missing; to rename a field, raise \`version\` and convert it in \`upgrade\`; after a rollback, deploy the later release again`,
       );
     }
     // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.

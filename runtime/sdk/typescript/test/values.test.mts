@@ -172,6 +172,8 @@ for (const [library, state] of Object.entries(OPTIONAL_NOTES)) {
     const loaded = codec.load({ version: 1, value: { n: 1, note: "", tier: 2n ** 60n } });
     assert.equal(codec.encodeChange(loaded.state, loaded), undefined);
     assert.deepEqual(codec.encodeChange({ n: 2 }, loaded), { n: 2, tier: 2n ** 60n });
+    const sparse = codec.load({ version: 1, value: { n: 1, tier: null } });
+    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse), { n: 2, tier: null });
     assert.throws(
       () => codec.load({ version: 1, value: { n: 1, comment: "" } }),
       /state\.comment would be lost, and state\.note is missing/,

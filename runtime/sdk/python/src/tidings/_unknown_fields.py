@@ -42,10 +42,12 @@ def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> Unk
     for path, value in unknown.items():
         parent = path[:-1]
         absent = _absent_field(field_sets, _at(new, parent), _at(old, parent))
-        if missing := (*parent, absent) if absent else defaulted:
+        # A `None` has no value that an optional field could have lost.
+        if missing := (*parent, absent) if absent and value is not None else defaulted:
             raise ValueError(
                 f"{text_of(path)} would be lost, and {text_of(missing)} is missing; "
-                "to rename a field, raise `version` and convert it in `upgrade`"
+                "to rename a field, raise `version` and convert it in `upgrade`; "
+                "after a rollback, deploy the later release again"
             )
         # A handler may move, replace or remove items, so nothing shows which item had the field.
         if not any(isinstance(step, int) for step in path):

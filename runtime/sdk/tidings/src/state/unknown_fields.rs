@@ -68,11 +68,14 @@ impl UnknownFields {
         let defaulted = missing_in(to_json(state))?;
         // A skipped field is often absent, so it counts only in the object of an unknown field.
         let skipped = missing_in(to_json_with_skipped(state))?;
-        for (old, _) in &self.0 {
-            if let Some(new) = skipped.iter().find(|it| it.is_beside(old)).or(defaulted.first()) {
+        for (old, value) in &self.0 {
+            // A `null` has no value that a skipped field could have lost.
+            let optional = skipped.iter().find(|it| !value.is_null() && it.is_beside(old));
+            if let Some(new) = optional.or(defaulted.first()) {
                 return Err(format!(
                     "the field {old} would be lost, and {new} is missing; to rename a field, raise \
-                     `Stateful::VERSION` and convert it in `Stateful::upgrade`"
+                     `Stateful::VERSION` and convert it in `Stateful::upgrade`; after a rollback, deploy \
+                     the later release again"
                 ));
             }
         }
