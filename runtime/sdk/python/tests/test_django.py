@@ -126,6 +126,7 @@ async def test_views_publish_and_query_under_gunicorn(
         )
     try:
         async with asyncio.timeout(60):
+            # With gevent and `--preload`, Django's ORM fails in concurrent views, also without us.
             assert [await get(view, text) for text in texts] == texts
             assert await asyncio.gather(*(get("only", text) for text in texts)) == texts
     finally:
