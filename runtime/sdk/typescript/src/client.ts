@@ -340,7 +340,9 @@ export class Client {
       } catch (cause) {
         if (!(cause instanceof RequestError)) throw cause;
         const message = `event ${eventId} is stored, but the wait for the reply of ${group} has failed`;
-        throw new AskError(`${message}: ${cause.message}`, "pending", eventId, offset, { cause });
+        // After `pending` a caller waits again, which a refusal would turn into an endless loop.
+        const outcome = cause.isTransient ? "pending" : "unavailable";
+        throw new AskError(`${message}: ${cause.message}`, outcome, eventId, offset, { cause });
       }
     }
   }
