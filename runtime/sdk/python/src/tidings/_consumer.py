@@ -30,6 +30,8 @@ _EVENTS_MAX = 256
 _LEASE_MS = 10_000
 # A short wait reveals a hung node, and bounds the age of a grant well below the time of its lease.
 _WAIT_MS = 3_000
+# Without any wait, a read model would send requests as fast as it can until it has caught up.
+_CATCH_UP_WAIT_MS = 100
 _REFUSAL_PAUSE = 1.0
 # After so many seconds without an answer, a read model may have missed events.
 _CURRENT_FOR = _WAIT_MS / 1000 + 2
@@ -151,9 +153,7 @@ class Consumer:
                 await asyncio.sleep(_READ_MODEL_PAUSE)
                 continue
             try:
-                # Without a wait, the service learns at once that it has become ready.
-                is_waiting = self.obstacle or self.process.read_models.first_behind()
-                grant = await self._lease(self._request(0 if is_waiting else _WAIT_MS))
+                grant = await self._lease(self._request(self._wait_ms()))
                 if grant.instance != self._instance and not self._is_draining:
                     await self._register_schemas(grant.group)
                     self._instance = grant.instance
@@ -170,6 +170,12 @@ class Consumer:
                     nodes = self.process.transport.nodes
                     nodes.leave(nodes.current)
                 await asyncio.sleep(_REFUSAL_PAUSE * random.uniform(0.5, 1.5))
+
+    def _wait_ms(self) -> int:
+        """With a short wait, the service soon learns that it has become ready."""
+        if self.process.read_models.first_behind():
+            return _CATCH_UP_WAIT_MS
+        return 0 if self.obstacle else _WAIT_MS
 
     def _awaited_read_model(self) -> str | None:
         return None if self._is_read_model else self.process.read_models.first_behind()
