@@ -87,6 +87,14 @@ suite("faults", { concurrency: true }, () => {
     assert.deepEqual(paths, ["/v1/topics/counts/events?reply_from=counter", wait, wait, wait]);
   });
 
+  test("a refused wait for a reply is not pending, so that nobody repeats it", async (t) => {
+    const node = await ScriptedNode.listen(t);
+    node.intercept = () => problem(403, "not allowed");
+    const client = new Client({ server: node.url });
+    const waited = client.waitForReply("counter", Add, { eventId: "a", offset: 7 });
+    await assert.rejects(waited, { name: "AskError", outcome: "unavailable" });
+  });
+
   test("a retry tells its age, and ends when the cluster may have forgotten its id", async (t) => {
     const node = await ScriptedNode.listen(t);
     const forgotten = { code: "T0139", retry: "unknown", detail: "too late" };
