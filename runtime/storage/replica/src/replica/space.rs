@@ -86,6 +86,10 @@ impl Replica {
         }
         self.shares_due = (now + SHARES_CHECK_INTERVAL, log_bytes + SHARES_CHECK_BYTES);
         self.majority = self.consensus.majority_health();
+        // A log without a file descriptor has no spare bytes either, but publishers must not be told to free space.
+        if self.reader.lacks_descriptor() {
+            return;
+        }
         if self.proposed_shares.as_ref().is_none_or(|it| it == self.state().disk_shares()) {
             let limits = (self.share_limits)(self.majority.spare_bytes);
             self.proposed_shares = self.state().due_disk_shares(limits);
