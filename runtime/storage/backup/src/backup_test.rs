@@ -15,6 +15,7 @@ use tidings_replica::{
     CommitMark, EntriesExport, Input, Output, Proposal, RecoveredLog, Replica, ReplicaOptions,
     StateExport, StepTime,
 };
+use tidings_state_machine::KnownUntil;
 use tidings_store::WriteBatch;
 use tidings_types::data_kind::DataKind;
 use tidings_types::erasure::{ErasureCut, ErasureScope, KeyDigest};
@@ -148,6 +149,24 @@ impl Node {
         };
         meanwhile(self);
         self.command(command);
+    }
+
+    /// Erases a key among many others, again and again, until the state has forgotten its earlier erasures and the
+    /// first of these. The node then stops, because its files were never wiped as it has reported.
+    fn erase_until_forgetting(&mut self, key: &str) {
+        let last = self.replica.state().applied();
+        while self.replica.state().last_forgotten_erasure() <= last {
+            let wiped = [(NODE, self.replica.state().applied())].into();
+            self.command(Command::ReportWipes { wiped });
+            let others = (0..400_u32).map(|n| KeyDigest::of(&n.to_le_bytes()));
+            let keys = others.chain([KeyDigest::of(key.as_bytes())]).collect();
+            self.command(Command::Erase {
+                scope: ErasureScope { keys, topics: None },
+                through: self.replica.state().applied(),
+                cut: ErasureCut::default(),
+                is_urgent: false,
+            });
+        }
     }
 
     /// Adds an export with this wall time to a directory that has only exports.
@@ -621,6 +640,31 @@ fn a_later_erasure_applies_only_up_to_its_own_position() {
     assert_eq!(new.replica.state().n_scheduled(), 2);
     new.publish("a", 2);
     assert_eq!(new.n_events_with_id("a1"), 1, "the index of the erasure is used again");
+}
+
+#[test]
+fn a_restore_tells_from_when_on_erasures_are_missing() {
+    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let (often, once) = (MemoryDisk::new(), MemoryDisk::new());
+    node.backup(&backups, KEEP_ONE).unwrap();
+    for (key, wall_ms) in [("a0", 2_000), ("a1", 3_000)] {
+        node.erase(key, |_| {});
+        node.export(&often, wall_ms);
+    }
+    node.erase_until_forgetting("a2");
+    node.export(&once, 4_000);
+
+    let (new, retracted) = restored_with(&backups, &once);
+    let known = KnownUntil { erasures_ms: NOW.wall_ms, revocations_ms: 4_000 };
+    assert_eq!(retracted.known_until, known);
+    assert_eq!(new.replica.state().restored_from().unwrap().1, known);
+    assert_eq!(["a0", "a1", "a2"].map(|id| new.n_events_with_id(id)), [1, 1, 0]);
+
+    node.export(&often, 4_000);
+    assert_eq!(often.list("").unwrap().len(), 2, "the second export has replaced the first");
+    let (new, retracted) = restored_with(&backups, &often);
+    assert_eq!(retracted.known_until.erasures_ms, 3_000, "no export has the first erasure of a2");
+    assert_eq!(["a0", "a1", "a2"].map(|id| new.n_events_with_id(id)), [0, 0, 0]);
 }
 
 /// Damage in the events of the newest backup is the usual reason to restore an older one.
