@@ -84,7 +84,12 @@ fn no_event_of_any_group_runs_beside_it_or_just_before_it() {
     case.world.pass(1);
     assert!(case.is_suspect_delivered());
     assert_eq!(case.is_second_event_delivered(), [false; 2]);
-    case.work(case.group);
+    // A further worker would settle the second event.
+    for worker in (0..N_WORKERS).map(WorkerId::new) {
+        if case.is_suspect_delivered() {
+            case.world.work_and_report(case.group, worker);
+        }
+    }
     assert_eq!(case.is_second_event_delivered(), [true; 2]);
     case.world.finish();
 }
