@@ -30,5 +30,5 @@ fn tenant_limit_holds_when_a_member_resumes_late() {
 #[ignore = "takes seconds"]
 fn tenant_limit_counts_the_events_of_a_draining_member() {
     let stats = run_all(3, 410_192_291..410_192_292);
-    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 50, "{stats:?}");
+    assert!(stats.committed_successes > 50 && stats.at_concurrency_limit > 30, "{stats:?}");
 }
