@@ -180,7 +180,7 @@ mod tests {
         identity_file.write(&disk).unwrap();
         assert_eq!(IdentityFile::read(&disk).unwrap(), Some(identity_file));
         let bytes = disk.bytes(FILE).unwrap();
-        let mut golden = b"\x0f\0\0\0\x03\0\0\0".to_vec();
+        let mut golden = b"\x10\0\0\0\x03\0\0\0".to_vec();
         golden.extend([7; 16]);
         [5_u64, 2, 999, 4, 8].iter().for_each(|n| golden.extend(n.to_le_bytes()));
         [1_u32, 2, 1, 3].iter().for_each(|n| golden.extend(n.to_le_bytes()));
@@ -192,10 +192,10 @@ mod tests {
             [&MAGIC.to_le_bytes()[..], &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
         };
         for len in [9, 12, 20, 56, 84] {
-            let refused = IdentityFile::decode(&with_format(15, len)).unwrap_err();
+            let refused = IdentityFile::decode(&with_format(16, len)).unwrap_err();
             assert!(matches!(refused, OpenError::DamagedFile { .. }), "{len}: {refused}");
         }
-        for (format, len) in [(1, 40), (2, 56), (3, 88), (14, 88), (200, 88), (200, 12)] {
+        for (format, len) in [(1, 40), (2, 56), (3, 88), (15, 88), (200, 88), (200, 12)] {
             let refused = IdentityFile::decode(&with_format(format, len)).unwrap_err();
             assert!(matches!(refused, OpenError::Version(_)), "{refused}");
         }

@@ -209,8 +209,8 @@ mod tests {
     /// Checkpoints outlive the program that wrote them, so these bytes and this hash must never change.
     #[test]
     fn encoding_never_changes_within_a_version() {
-        assert_eq!(StateMachine::new().encode(), [&[15, 0][..], &[0; 331]].concat());
-        assert_eq!(xxh3_64(&sample().encode()[2..]), 0x9b197fcc987d58f3);
+        assert_eq!(StateMachine::new().encode(), [&[16, 0][..], &[0; 339]].concat());
+        assert_eq!(xxh3_64(&sample().encode()[2..]), 0x90067866bc2fe7ba);
     }
 
     #[test]

@@ -562,7 +562,7 @@ mod tests {
         assert_eq!(edit.encode(), golden);
         // It is the last command of the first version, so its number also pins the count of those commands.
         let raise = Command::RaiseVersion(ClusterVersion::new(16)).encode();
-        assert_eq!(raise, [0, 0, 0, 0, 48, 0, 0, 0, 16, 0]);
+        assert_eq!(raise, [0, 0, 0, 0, 49, 0, 0, 0, 16, 0]);
         assert_eq!(Command::raised_version(&raise), Some(ClusterVersion::new(16)));
         let pause = Command::SetPaused { group, is_paused: true };
         assert_eq!(pause.encode(), b"\0\0\0\0\x0B\0\0\0\x02\0\0\0\x01");

@@ -57,11 +57,11 @@ mod tests {
 
     #[test]
     fn the_nodes_that_need_an_upgrade_are_named() {
-        assert_eq!(title(&[("up", 15, 15), ("unreachable", 15, 16), ("up", 0, 0)]), None);
-        let waiting = title(&[("up", 15, 16), ("up", 15, 15), ("unreachable", 15, 16)]);
-        assert_eq!(waiting.unwrap(), "The upgrade to cluster version 16 waits for n2, n3");
-        let too_old = title(&[("up", 16, 16), ("up", 15, 15), ("up", 15, 16)]);
-        assert_eq!(too_old.unwrap(), "Cluster version 16 is too new for n2");
+        assert_eq!(title(&[("up", 16, 16), ("unreachable", 16, 17), ("up", 0, 0)]), None);
+        let waiting = title(&[("up", 16, 17), ("up", 16, 16), ("unreachable", 16, 17)]);
+        assert_eq!(waiting.unwrap(), "The upgrade to cluster version 17 waits for n2, n3");
+        let too_old = title(&[("up", 17, 17), ("up", 16, 16), ("up", 16, 17)]);
+        assert_eq!(too_old.unwrap(), "Cluster version 17 is too new for n2");
     }
 
     #[test]
