@@ -137,7 +137,7 @@ pub struct IncidentInfo {
     pub time: String,
     /// `node_started`, `crash`, `service_stopped`, `service_restarted`, `delivery_paused`,
     /// `delivery_resumed`, `leader_elected`, `node_unreachable`, `node_reachable`, `instance_lost`,
-    /// `event_isolated`, `events_lost` or `events_missed`.
+    /// `event_isolated`, `events_lost`, `events_missed` or `backup_not_audited`.
     pub kind: String,
     /// The node that noticed it.
     pub node: String,
