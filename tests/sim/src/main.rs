@@ -73,6 +73,9 @@ struct Seeds {
     /// Number of threads
     #[arg(long, default_value_t = 2)]
     threads: usize,
+    /// Skip the seeds in which no topic uses up its share of the disk
+    #[arg(long)]
+    only_shortages: bool,
 }
 
 fn seeds(text: &str) -> Result<(u64, u64), String> {
@@ -107,7 +110,8 @@ fn main() -> ExitCode {
 
 fn run_seeds(seeds: &Seeds) -> Summary {
     let range = seeds.seeds.0..seeds.seeds.1;
-    let summary = sweep(seeds.nodes, range, seeds.threads);
+    let is_chosen = |plan: &Plan| plan.has_shortage() || !seeds.only_shortages;
+    let summary = sweep(seeds.nodes, range, seeds.threads, is_chosen);
     print_summary(seeds.nodes, &summary);
     summary
 }

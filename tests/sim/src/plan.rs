@@ -194,6 +194,11 @@ impl Plan {
         if has_shortage { plan.with_shortage(rng) } else { plan }
     }
 
+    /// Whether the disks get so full that groups emit to topics at their share.
+    pub const fn has_shortage(&self) -> bool {
+        self.shortage.is_some()
+    }
+
     fn with_shortage(self, rng: &mut SimRng) -> Self {
         let start_us = rng.between(self.load_us / 3, self.load_us / 10 * 9);
         let free_bytes = rng.between(256, 2_048) << 20;

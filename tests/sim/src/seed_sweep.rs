@@ -33,8 +33,13 @@ impl Summary {
     }
 }
 
-/// Runs these seeds with `n_nodes` replicas, with a progress bar.
-pub fn sweep(n_nodes: usize, seeds: Range<u64>, n_threads: usize) -> Summary {
+/// Runs those of the seeds whose plan for `n_nodes` replicas is chosen, with a progress bar.
+pub fn sweep(
+    n_nodes: usize,
+    seeds: Range<u64>,
+    n_threads: usize,
+    is_chosen: impl Fn(&Plan) -> bool + Sync,
+) -> Summary {
     let n_seeds = seeds.end.saturating_sub(seeds.start);
     let bar = ProgressBar::new(n_seeds);
     let style = "{bar:30} {pos}/{len} seeds · {per_sec} · {eta} left";
@@ -47,7 +52,12 @@ pub fn sweep(n_nodes: usize, seeds: Range<u64>, n_threads: usize) -> Summary {
             if seeds.end <= seed {
                 return;
             }
-            let report = run(Plan::random(n_nodes, seed));
+            let plan = Plan::random(n_nodes, seed);
+            if !is_chosen(&plan) {
+                bar.inc(1);
+                continue;
+            }
+            let report = run(plan);
             // A panic in another thread cannot leave the counts half-changed.
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
             summary.stats += report.stats;
