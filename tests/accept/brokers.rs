@@ -16,5 +16,6 @@ mod nats;
 mod nats_cluster;
 mod positions;
 mod rabbitmq;
+mod read_models;
 mod round_trip;
 mod topics;

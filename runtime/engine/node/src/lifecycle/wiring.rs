@@ -285,7 +285,9 @@ fn follow_read_models(handle: &NodeHandle, services: &[ServiceSpec]) {
     for spec in services.iter().filter(|spec| spec.is_broadcast && spec.has_group()) {
         let group = spec.group_on(shared.owner);
         shared.read_models.begin_join(&group, shared.clock.now());
-        shared.core.spawn(catch_up::follow(handle.clone(), group));
+        // A source connects to its broker, which all clients do on the runtime of the services.
+        let runtime = if spec.source.is_some() { &shared.services_runtime } else { &shared.core };
+        runtime.spawn(catch_up::follow(handle.clone(), group, spec.source.clone()));
     }
 }
 

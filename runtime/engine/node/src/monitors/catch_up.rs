@@ -1,5 +1,6 @@
 //! Follows a read model of this process until it has caught up.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::ActorStatus;
@@ -10,6 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::handle::NodeHandle;
 use crate::messages::instance_question::{Question, TopicPosition};
+use crate::service::EventSource;
 use crate::shared::read_models::CatchUpRound;
 
 /// The pauses between two looks at the position of the group.
@@ -19,10 +21,17 @@ const POLL_MAX: Duration = Duration::from_millis(200);
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the process stops.
-pub(crate) async fn follow(process: NodeHandle, group: GroupName) {
+pub(crate) async fn follow(
+    process: NodeHandle,
+    group: GroupName,
+    source: Option<Arc<dyn EventSource>>,
+) {
     let read_models = &process.shared.read_models;
     while is_running(&process) {
         if let Ok(round) = timeout(STOP_CHECK_INTERVAL, read_models.next_round(&group)).await {
+            if let Some(source) = &source {
+                wait_for_source(&process, &group, round, source.as_ref()).await;
+            }
             catch_up(&process, &group, round).await;
         }
     }
@@ -34,6 +43,21 @@ pub(crate) fn has_reached(positions: &[TopicPosition], earlier: &[TopicPosition]
         let position = positions.iter().find(|position| position.topic == goal.topic);
         position.is_none_or(|position| position.floor >= goal.end)
     })
+}
+
+/// The log does not know the end of a topic at a broker. Also returns once the round no longer counts.
+async fn wait_for_source(
+    process: &NodeHandle,
+    group: &GroupName,
+    round: CatchUpRound,
+    source: &dyn EventSource,
+) {
+    let mut handled = source.wait_for_backlog(process);
+    while is_running(process) && process.shared.read_models.round(group) == Some(round) {
+        if timeout(POLL_MAX, &mut handled).await.is_ok() {
+            return;
+        }
+    }
 }
 
 async fn catch_up(process: &NodeHandle, group: &GroupName, round: CatchUpRound) {

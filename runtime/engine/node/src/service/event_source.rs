@@ -19,6 +19,13 @@ pub trait EventSource: Send + Sync {
         group: GroupId,
     ) -> Pin<Box<dyn Future<Output = Result<(), CommandError>> + Send + 'a>>;
 
+    /// Waits until a broadcast service has handled the events that the source has now, including those that are not
+    /// in the log yet. Runs after [`start`](Self::start), and may be cancelled.
+    fn wait_for_backlog<'a>(
+        &'a self,
+        node: &'a NodeHandle,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+
     /// The service handles no events until the next [`start`](Self::start), so other processes should get them.
     fn stop(&self);
 

@@ -11,6 +11,8 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::Context;
+use async_nats::jetstream::context::ConsumerInfoErrorKind;
+use async_nats::jetstream::stream::Stream;
 use futures_util::future::join_all;
 use tidings_types::offset::Offset;
 use tokio::time::{sleep, timeout};
@@ -35,6 +37,8 @@ const REST: Duration = Duration::from_secs(2);
 /// another reader has got the pin. Later resets come from operators, who want events to be handled again.
 const LATE_RESET_WITHIN: Duration = PIN_TIMEOUT;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the server is asked whether a read model has caught up.
+const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// After this long, the server forgets a process that read all events by itself.
 const INACTIVE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const INACTIVE_REPLAY_MAX: Duration = Duration::from_secs(3_600);
@@ -63,6 +67,40 @@ impl Rebalancing for NatsReader {
         }
         holding.await;
         Ok(())
+    }
+
+    async fn wait_for_backlog(bridge: &Bridge, consumer: &str) -> Result<(), BrokerError> {
+        let connection = connect(bridge).await?;
+        let topic = &bridge.config.read;
+        let stream = find_stream(&connection.context, topic).await?;
+        let last = stream.cached_info().state.last_sequence;
+        let n_partitions = count_partitions(stream.cached_info(), topic);
+        for partition in 0..n_partitions.max(1) {
+            let name = consumer_of(consumer, partition);
+            while !has_acknowledged(&stream, &name, last).await? {
+                sleep(BACKLOG_CHECK_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The name of the durable consumer of one partition. Such names have no dots.
+fn consumer_of(consumer: &str, partition: u16) -> String {
+    format!("{}-{partition}", consumer.replace('.', "_"))
+}
+
+/// Whether a consumer has acknowledged all its messages up to a sequence of the stream.
+async fn has_acknowledged(stream: &Stream, consumer: &str, last: u64) -> Result<bool, BrokerError> {
+    match stream.consumer_info(consumer).await {
+        Ok(info) => {
+            // The message at that sequence may be deleted, or belong to another partition.
+            let is_drained = info.num_pending == 0 && info.num_ack_pending == 0;
+            Ok(is_drained || info.ack_floor.stream_sequence >= last)
+        }
+        // The reader is about to create it.
+        Err(error) if error.kind() == ConsumerInfoErrorKind::NotFound => Ok(false),
+        Err(error) => Err(unreachable(error)),
     }
 }
 
@@ -149,10 +187,9 @@ async fn hold(
     has_failed: bool,
 ) -> Result<(), BrokerError> {
     let (feed, topic, partition) = (&copier.feed, &copier.feed.bridge.config.read, number.into());
-    let consumer = copier.consumer().replace('.', "_");
     let source = Source {
         stream: stream_of(topic),
-        consumer: format!("{consumer}-{number}"),
+        consumer: consumer_of(&copier.consumer(), number),
         subjects: if n_partitions == 0 { Vec::new() } else { vec![subjects_of(topic, number)] },
         starts_at_end: feed.starts_at_end,
         inactive_max: match (feed.is_broadcast, feed.replay.is_none()) {

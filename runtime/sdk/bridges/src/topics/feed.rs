@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tidings_core::supervision::Restart;
+use tidings_node::handle::NodeHandle;
 use tidings_node::handle::progress::Progress;
 use tidings_node::service::{ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_types::id::NodeId;
@@ -20,7 +21,7 @@ use tidings_types::name::{GroupName, TopicName};
 use tidings_types::offset::{EventPosition, Offset};
 use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, BrokerError, Reader};
@@ -52,6 +53,15 @@ pub(crate) trait Rebalancing: Reader {
     /// Takes over partitions, copies their events and acknowledges the confirmed events, until the
     /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
     fn run(copier: Copier<Self>) -> impl Future<Output = Result<(), BrokerError>> + Send;
+
+    /// Waits until a consumer has acknowledged the messages that the topic of the bridge has now. Returns at once
+    /// for Kafka, where transaction markers and compaction can keep a position below the end for ever.
+    fn wait_for_backlog(
+        _bridge: &Bridge,
+        _consumer: &str,
+    ) -> impl Future<Output = Result<(), BrokerError>> + Send {
+        async { Ok(()) }
+    }
 }
 
 /// The copy of one topic for one group, and the state of its partitions.
@@ -203,6 +213,28 @@ impl<P: Rebalancing> Feed<P> {
 
     pub(super) async fn handed_over(&self) {
         self.phase_is(Phase::HandedOver).await;
+    }
+
+    /// Name of the consumer at the broker. Each process reads all events of a broadcast service.
+    fn consumer(&self, node: &NodeHandle) -> String {
+        let Self { group, is_broadcast, replay, .. } = self;
+        let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
+        let replay = replay.unwrap_or_default();
+        match is_broadcast {
+            true => format!("tidings-{group}-{}{replay}", node.cluster_id()),
+            false => format!("tidings-{group}"),
+        }
+    }
+
+    /// Waits until the group has handled the events that the broker has now, however long the broker is away.
+    pub(super) async fn wait_for_backlog(&self, node: &NodeHandle) {
+        let consumer = self.consumer(node);
+        let mut backoff = Backoff::new();
+        while let Err(error) = Box::pin(P::wait_for_backlog(&self.bridge, &consumer)).await {
+            // The reader makes the same requests, and shows their failures to operators.
+            debug!(group = %self.group, %error, "cannot find the backlog at the broker; retrying");
+            backoff.wait().await;
+        }
     }
 
     /// Whether the feed should read, or go on reading.
@@ -388,15 +420,9 @@ impl<P: Rebalancing> Copier<P> {
         Ok(())
     }
 
-    /// Name of the consumer at the broker. Each process reads all events of a broadcast service.
+    /// Name of the consumer at the broker.
     pub(crate) fn consumer(&self) -> String {
-        let Feed { group, is_broadcast, replay, .. } = &*self.feed;
-        let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
-        let replay = replay.unwrap_or_default();
-        match is_broadcast {
-            true => format!("tidings-{group}-{}{replay}", self.env.handle.cluster_id()),
-            false => format!("tidings-{group}"),
-        }
+        self.feed.consumer(&self.env.handle)
     }
 
     /// Copies messages of a partition in order. Does nothing if the session in which they were read is over.

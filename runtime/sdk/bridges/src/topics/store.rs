@@ -97,6 +97,14 @@ impl<P: Rebalancing> EventSource for Feeds<P> {
         })
     }
 
+    fn wait_for_backlog<'a>(&'a self, node: &'a NodeHandle) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            for feed in &self.feeds {
+                feed.wait_for_backlog(node).await;
+            }
+        })
+    }
+
     fn stop(&self) {
         self.feeds.iter().for_each(|feed| feed.stop());
     }

@@ -65,6 +65,10 @@ impl EventSource for Permits {
         Box::pin(async { Ok(()) })
     }
 
+    fn wait_for_backlog<'a>(&'a self, _: &'a NodeHandle) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
     fn stop(&self) {}
 
     fn try_start(&self, _: &Delivery) -> bool {
