@@ -36,14 +36,18 @@ def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> Unk
     if not unknown:
         return unknown
     old, new = from_json(stored), from_json(known)
-    defaulted = next(_fields_not_in(new, old), None)
+    defaulted = list(_fields_not_in(new, old))
     field_sets = list(_field_sets(adapter.core_schema))
     keepable = {}
     for path, value in unknown.items():
         parent = path[:-1]
         absent = _absent_field(field_sets, _at(new, parent), _at(old, parent))
-        # A `None` has no value that an optional field could have lost.
-        if missing := (*parent, absent) if absent and value is not None else defaulted:
+        if value is None:
+            # An optional field is `None` too, so it can have lost no value.
+            candidates = [field for field in defaulted if _at(new, field) is not None]
+        else:
+            candidates = [(*parent, absent)] if absent else defaulted
+        if missing := next(iter(candidates), None):
             raise ValueError(
                 f"{text_of(path)} would be lost, and {text_of(missing)} is missing; "
                 "to rename a field, raise `version` and convert it in `upgrade`; "
