@@ -146,7 +146,11 @@ impl Simulation {
         let Some(store) = self.node_mut(at).store_mut() else { return };
         let is_repeated = |offset: &u64| !store.settled.insert((group, topic, *offset));
         let twice: Vec<u64> = offsets.clone().filter(is_repeated).collect();
-        let is_wrong = |offset: &&u64| !self.forced.contains(&(group, topic, **offset));
+        // A leader can read the gap of an erased event before its dispatcher has seen the ack, and then acks the gap.
+        let is_wrong = |offset: &&u64| {
+            !self.forced.contains(&(group, topic, **offset))
+                && !self.erasures.requested.contains(&(topic, **offset))
+        };
         if let Some(offset) = twice.iter().find(is_wrong) {
             self.fail(format!("{id} settles {topic}/{offset} twice for group {group}"));
         }
