@@ -86,7 +86,7 @@ async fn orders_wait_for_the_replay_of_prices_at_nats() {
         config.broker.partitions = 4;
         config.broker.topics.insert("prices".to_owned(), prices_stream.clone());
         config.broker.topics.insert("orders".to_owned(), orders_stream.clone());
-        tidings::Node::with(config)
+        Node::with(config)
     };
 
     let first_dir = TempDir::new().unwrap();
