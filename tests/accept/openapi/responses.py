@@ -102,6 +102,11 @@ call("removeState", group="carts", key="c-2")
 call("resetState", {"dry_run": True}, group="carts")
 call("showService", group="carts")
 
+# A caller waits again for the reply to its request.
+request = {"type": "item.added.v1", "id": "asked", "key": "c-3", "data": {"cart": "c-3"}}
+call("publish", request, (200, 202), topic="items", reply_from="carts", wait_ms=1)
+call("waitForReply", topic="items", offset=1, id="asked", reply_from="carts", wait_ms=30_000)
+
 # Credentials.
 call("createCredential", {"name": "shop", "publish": ["orders"]}, 201)
 call("setPermissions", {"consume": {"shop": ["invoices"]}, "publish": [], "publish_rate": 5}, name="shop")
