@@ -114,6 +114,12 @@ impl Simulation {
         self.shortage.emitted_bytes += records.n_bytes().max(records.stored_bytes()) as u64;
     }
 
+    /// Whether a replica lets the state of the stateful group grow no further.
+    pub(crate) fn is_state_at_its_share(&self) -> bool {
+        let mut replicas = self.nodes.iter().filter_map(|node| node.replica());
+        replicas.any(|it| it.state().disk_shares().used_up.contains(&Holder::State(STATEFUL_GROUP)))
+    }
+
     /// A node knows the decision that it has applied, and an instance knows that of a leader.
     fn known_shares(&self, at: usize) -> DiskShares {
         let leader = || self.nodes.iter().find(|node| node.leads())?.replica();

@@ -337,7 +337,7 @@ impl Simulation {
             return self.disturb();
         }
         self.check_timers(from_us);
-        let is_throttled = self.is_any_buffer_high();
+        let is_throttled = self.is_any_buffer_high() || self.is_state_at_its_share();
         for group in self.admin.groups().to_vec() {
             let workers = self.workers_of(group);
             let Self { scheduling, plan, stats, now_us, .. } = self;
