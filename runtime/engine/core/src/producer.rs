@@ -18,8 +18,8 @@
 //!   each of them can be requested again.
 //! - A possibly stored batch is given up before the log forgets its producer. After that, sequence
 //!   number 0 would count as a first batch and be stored twice.
-//! - It is also given up before the log forgets ids. Its callers may have published its events again through another
-//!   process, and a late original would no longer count as their duplicate.
+//! - Events with chosen ids are not resent after their deadline. Their callers may have published them again through
+//!   another process, and a flood can make the log forget these ids within seconds.
 //! - Replies can be lost, late or repeated. Only a refusal of a proposal refers to
 //!   one proposal for certain.
 
@@ -38,9 +38,9 @@ use bytes::Bytes;
 use tidings_types::backoff::Backoff;
 use tidings_types::effect::{BatchReply, Refused};
 use tidings_types::id::{ProducerId, Sequence, Token, TopicId};
-use tidings_types::layout::records::{RecordsBuilder, renumber};
+use tidings_types::layout::records::{Records, RecordsBuilder, renumber};
 use tidings_types::limits::{
-    COMPRESSED_BATCH_BYTES_MIN, DUPLICATE_WINDOW, PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT,
+    COMPRESSED_BATCH_BYTES_MIN, PIPELINE_INTERVAL, PRODUCER_BATCHES_IN_FLIGHT,
     PRODUCER_BATCHES_IN_FLIGHT_MAX, PRODUCER_BYTES_IN_FLIGHT, PRODUCER_IDLE_MAX,
     PUBLISH_REFUSED_PAUSE, PUBLISH_RESEND_AFTER, PUBLISH_RESEND_AFTER_MAX, PUBLISH_TIMEOUT,
 };
@@ -63,9 +63,8 @@ const PROPOSAL_TOKEN_MIN: u64 = 1 << 63;
 /// proposal is on its way for this long.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 
-// Both leave a wide margin, because the clock of the log can be 10 % off, and entries can be delayed.
+// The margin is wide, because the clock of the log can be 10 % off, and entries can be delayed.
 const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= PRODUCER_IDLE_MAX.as_secs());
-const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= DUPLICATE_WINDOW.as_secs());
 
 /// Whether a token identifies a proposal of a producer.
 pub(crate) const fn is_proposal(token: Token) -> bool {
@@ -394,8 +393,9 @@ impl<R: Rng> Producer<R> {
             false
         });
         for batch in &mut self.in_flight {
-            if batch.deadline <= now {
+            if batch.has_callers() && batch.deadline <= now {
                 self.published.extend(batch.finish(Err(PublishError::Unknown)));
+                batch.withdraw_if_it_has_ids();
             }
         }
     }
@@ -531,6 +531,16 @@ impl ProducerBatch {
     fn finish(&mut self, result: BatchResult) -> Option<PublishedBatch> {
         let Callers { cell, permit, opened } = self.callers.take()?;
         Some(PublishedBatch { cell, result, topic: self.topic, opened, permit })
+    }
+
+    /// Leaves only the number of a batch that has chosen ids. The log refuses an empty batch, but counts its number. So
+    /// an earlier proposal is either stored before all later batches, or never.
+    fn withdraw_if_it_has_ids(&mut self) {
+        if let Content::Sealed(section, (producer, sequence)) = &mut self.content
+            && Records::parse(section.clone()).is_ok_and(|records| records.has_duplicate_checks())
+        {
+            *section = RecordsBuilder::with_capacity(0).finish(self.topic, *producer, *sequence);
+        }
     }
 
     /// Whether no proposal of the batch can be in the log or on its way.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::OffsetRange;
 use tidings_types::event::NewEvent;
 use tidings_types::layout::records::Records;
@@ -17,6 +18,8 @@ use super::*;
 const TOPIC: TopicId = TopicId::new(1);
 const MISSING_TOPIC: TopicId = TopicId::new(9);
 const MS: Duration = Duration::from_millis(1);
+/// Stands for the number of a batch that is resent without its event.
+const WITHDRAWN: u64 = u64::MAX;
 
 type Answer = Result<OffsetRange, Refused>;
 
@@ -83,6 +86,8 @@ struct World {
     producer: Producer<SplitMix>,
     now: Duration,
     n_batches: u64,
+    /// The check of each new event.
+    duplicate_check: DuplicateCheck,
     /// Where the callers of each batch wait.
     cells: Vec<Arc<BatchCell<BatchResult>>>,
     done: BTreeMap<u64, Result<OffsetRange, PublishError>>,
@@ -102,6 +107,7 @@ impl World {
             producer: Producer::new(SplitMix::new(7)),
             now: Duration::from_secs(100),
             n_batches: 0,
+            duplicate_check: DuplicateCheck::Off,
             cells: Vec::new(),
             done: BTreeMap::new(),
             n_left: BTreeMap::new(),
@@ -188,7 +194,8 @@ impl World {
         let payload = &batch.to_le_bytes();
         let event = NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload };
         let open = OpenBatch::new();
-        open.push(&event, ByteGate::new(1).try_acquire(1).unwrap(), opened);
+        let permit = ByteGate::new(1).try_acquire(1).unwrap();
+        open.push_all(&[event], &[self.duplicate_check], permit, opened);
         let sealed = open.take().unwrap();
         self.cells.push(Arc::clone(&sealed.cell));
         self.step(|producer, now| producer.send(now, topic, sealed));
@@ -249,7 +256,9 @@ impl World {
 
     fn take(&mut self, sent: &Sent) -> Answer {
         let first = Offset::new(self.stored.len() as u64);
-        let answer = if sent.topic == MISSING_TOPIC {
+        let answer = if sent.batch == WITHDRAWN {
+            Err(Refused::Malformed)
+        } else if sent.topic == MISSING_TOPIC {
             Err(Refused::NoSuchTopic { topic: sent.topic })
         } else {
             assert!(!self.stored.contains(&sent.batch), "batch {} is stored twice", sent.batch);
@@ -366,8 +375,10 @@ impl World {
 fn sent(token: Token, section: Bytes) -> Sent {
     let records = Records::parse(section).unwrap();
     assert_eq!(records.check(), Ok(()));
-    let event = records.events().next().unwrap().unwrap();
-    let batch = u64::from_le_bytes(event.payload().try_into().unwrap());
+    let batch = match records.events().next() {
+        Some(event) => u64::from_le_bytes(event.unwrap().payload().try_into().unwrap()),
+        None => WITHDRAWN,
+    };
     let Records { topic, producer, sequence, .. } = records;
     Sent { token, batch, producer, sequence, topic }
 }
@@ -658,20 +669,32 @@ fn old_batch_is_given_up() {
     assert_eq!(world.stored, [0, 1]);
 }
 
-/// The process is cut off for as long as the log remembers ids. Its callers have long published their events again
-/// through another process, so the batch would store them a second time.
+/// The process is cut off until its caller gives up. The caller publishes the event again through another process, and
+/// a flood displaces that id, so a resend would store the event a second time. The original proposal may still arrive.
 #[test]
-fn batch_is_not_resent_after_its_ids_are_forgotten() {
-    let mut world = World::led();
-    world.send_batch_now();
-    world.wire.clear();
-    world.set_has_leader(false);
-    world.pass(DUPLICATE_WINDOW);
-    world.set_has_leader(true);
-    world.send_batch_now();
-    world.settle();
-    assert_eq!(world.result(0), Some(&Err(PublishError::Unknown)));
-    assert_eq!(world.stored, [1]);
+fn events_with_ids_are_not_resent_after_their_deadline() {
+    for (is_original_late, stored) in [(false, vec![0, 1]), (true, vec![1])] {
+        let mut world = World::led();
+        world.duplicate_check = DuplicateCheck::Id;
+        world.send_batch_now();
+        let original = world.wire.pop_front().unwrap();
+        world.set_has_leader(false);
+        world.pass(PUBLISH_TIMEOUT);
+        assert_eq!(world.result(0), Some(&Err(PublishError::Unknown)));
+
+        world.set_has_leader(true);
+        world.send_batch_now();
+        let resent: Vec<_> = world.wire.iter().map(|sent| sent.batch).collect();
+        assert_eq!(resent, [WITHDRAWN, 1]);
+        if is_original_late {
+            world.wire.push_back(original);
+        } else {
+            world.wire.push_front(original);
+        }
+        world.settle();
+        world.check();
+        assert_eq!(world.stored, stored);
+    }
 }
 
 /// When the node stops, every caller must get a true result.
