@@ -144,6 +144,17 @@ impl NodeHandle {
         self.shared.clock.now()
     }
 
+    /// The earliest [time](Self::now) at which a request can have arrived that this node reads now. That is the present,
+    /// unless the node was suspended until a moment ago.
+    pub fn earliest_arrival(&self) -> Duration {
+        let now = self.now();
+        // The clock of a test jumps while the node runs.
+        if self.shared.test_clock.get().is_some() {
+            return now;
+        }
+        self.shared.suspensions.note_running(now).unwrap_or(now)
+    }
+
     /// The wall time on which the nodes agree, in milliseconds since 1970.
     pub fn wall_ms(&self) -> u64 {
         self.shared.clock.wall_ms()

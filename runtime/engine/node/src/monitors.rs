@@ -23,6 +23,7 @@ use crate::handle::NodeHandle;
 use crate::messages::instance_question::Question;
 use crate::messages::peer_message::PeerRequest;
 use crate::shared::blocked_services::GracePeriod;
+use crate::shared::suspensions::RUNNING_INTERVAL;
 
 /// How often the process decides whether to leave or join groups.
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -138,6 +139,14 @@ pub(crate) async fn log_poison_events(node: NodeHandle, poison_events: Vec<Poiso
     }
     if 0 < n_more {
         warn!(n_more, "process crashed while more events were handled; they are delivered alone");
+    }
+}
+
+/// Notes regularly that the node runs, until it stops. It must run on the threads that serve HTTP.
+pub(crate) async fn notice_suspensions(NodeHandle { shared, commands, .. }: NodeHandle) {
+    while commands.pubsub.get_status() < ActorStatus::Stopping {
+        shared.suspensions.note_running(shared.clock.now());
+        sleep(RUNNING_INTERVAL).await;
     }
 }
 

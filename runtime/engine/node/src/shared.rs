@@ -19,6 +19,7 @@ pub mod service_failure;
 pub(crate) mod service_registry;
 pub mod shares;
 pub(crate) mod shortages;
+pub(crate) mod suspensions;
 pub mod topic_store;
 pub(crate) mod topics;
 pub mod turns;
@@ -67,6 +68,7 @@ use crate::shared::service_failure::ServiceFailure;
 use crate::shared::service_registry::{ServiceRegistry, ServiceState};
 use crate::shared::shares::Shares;
 use crate::shared::shortages::Shortages;
+use crate::shared::suspensions::Suspensions;
 use crate::shared::topic_store::TopicStore;
 use crate::shared::topics::TopicTable;
 use crate::shared::turns::Turns;
@@ -131,6 +133,7 @@ pub(crate) struct Shared {
     pub(crate) inbound_room: KeyedSemaphore<CredentialName>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) cluster_time: ClusterTime,
+    pub(crate) suspensions: Suspensions,
     pub(crate) running: Arc<RunningFile>,
     pub(crate) member_lease: Arc<MemberLease>,
     /// The links to other nodes; `None` on a lone node.

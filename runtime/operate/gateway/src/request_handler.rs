@@ -237,9 +237,44 @@ async fn unless_panic<T>(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use axum::routing::post;
+    use tidings_admin::Recorder;
+    use tidings_node::testkit::{TestCore, TestOptions};
+    use tidings_types::limits::DUPLICATE_WINDOW;
+    use tidings_types::name::TopicName;
+    use tokio::time::{advance, sleep};
 
     use super::*;
+
+    /// No task runs while the clock jumps, as in a suspension. A request that the node reads afterwards may be as old
+    /// as the suspension, and its client may have stored the event through another node since.
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_was_suspended_for_longer_than_ids_are_remembered_refuses_them_at_first() {
+        let core = TestCore::start(TestOptions::default()).await.unwrap();
+        let admin = Admin::start(&core.handle, Arc::<Recorder>::default());
+        core.handle.catch_up().await.unwrap();
+        core.handle.publisher().topic(&TopicName::new("users").unwrap()).await.unwrap();
+        let ours = TowerToHyperService::new(router(Api::new(admin)));
+        let publish = async |content_type: &str, event: &'static str| {
+            let request = Request::post("/v1/topics/users/events");
+            let request = request.header("content-type", content_type).body(Body::from(event));
+            answer_ours(&ours, request.unwrap()).await.status()
+        };
+        let with_id = r#"{"id":"a","type":"a.v1","data":1}"#;
+
+        advance(Duration::from_secs(60)).await;
+        assert_eq!(publish("application/json", with_id).await, 201);
+
+        advance(DUPLICATE_WINDOW).await;
+        assert_eq!(publish("application/json", with_id).await, 503);
+        assert_eq!(publish("application/x-ndjson", with_id).await, 503);
+        assert_eq!(publish("application/json", r#"{"type":"a.v1","data":1}"#).await, 201);
+
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(publish("application/json", with_id).await, 201);
+    }
 
     /// A panic in our code gets a response too, which after a POST does not claim "not stored".
     #[tokio::test]

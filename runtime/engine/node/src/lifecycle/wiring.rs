@@ -42,7 +42,8 @@ use crate::messages::to_pubsub::ToPubSub;
 use crate::messages::uplink::Uplink;
 use crate::monitors::blocked_handlers::BlockedHandlerMonitor;
 use crate::monitors::{
-    catch_up, leave_while_blocked, log_poison_events, recheck_damage, report_hangs,
+    catch_up, leave_while_blocked, log_poison_events, notice_suspensions, recheck_damage,
+    report_hangs,
 };
 use crate::service::policy::PolicyLookup;
 use crate::service::spec::{ServiceEnv, ServiceSpec};
@@ -55,6 +56,7 @@ use crate::shared::running_backups::RunningBackups;
 use crate::shared::running_file::RunningFile;
 use crate::shared::schema_table::SchemaTable;
 use crate::shared::shares::Shares;
+use crate::shared::suspensions::Suspensions;
 use crate::shared::topic_store::TopicStore;
 use crate::shared::topics::TopicTable;
 use crate::shared::turns::Turns;
@@ -163,6 +165,7 @@ pub(crate) async fn wire(node_parts: NodeParts, start: Option<ReplicaStart>) -> 
         has_view: AtomicBool::new(false),
         inbound_room: KeyedSemaphore::new(),
         cluster_time: ClusterTime::default(),
+        suspensions: Suspensions::default(),
         running: Arc::new(node_parts.running),
         member_lease: Arc::default(),
         relay: Arc::new(Relay::new(node_parts.identity.node, node_parts.carrier.clone())),
@@ -274,6 +277,7 @@ fn start_monitors(
     }
     if !shared.is_instance() {
         shared.core.spawn(recheck_damage(handle.clone()));
+        shared.core.spawn(notice_suspensions(handle.clone()));
     }
     let message = format!("{} started, version {}", shared.name, env!("CARGO_PKG_VERSION"));
     shared.note_incident(IncidentKind::NodeStarted, None, message);

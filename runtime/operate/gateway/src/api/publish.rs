@@ -24,7 +24,7 @@ use tidings_types::offset::EventPosition;
 use tokio::time::timeout;
 
 use crate::api::replies::ReplyWait;
-use crate::api::retries::Retry;
+use crate::api::retries::{Arrival, Retry};
 use crate::api::{Api, ApiResult, Call, json};
 use crate::caller::Caller;
 use crate::error_codes;
@@ -49,12 +49,14 @@ fn scheduled_result(time_ms: u64, is_duplicate: bool) -> EventResult {
 }
 
 pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<PublishedInfo> {
+    let arrived_at = api.handle().earliest_arrival();
     let name = topic(call.path.topic)?;
     let format = publish_content(call.request.http.headers())?;
     let id = find_topic(&api, &name).await?;
     let (head, body) = call.request.http.into_parts();
     let caller = Caller::of(&head.extensions);
     let mut retry = Retry::of(api.handle(), &head.headers, id)?;
+    let arrival = Arrival::new(arrived_at, retry.as_ref());
     let body = api.read_body(&caller, body, BODY_BYTES_MAX).await?;
     let parser = || {
         let mut events = match format {
@@ -87,9 +89,9 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     }
     let mut published = if is_one {
         let event = events.into_iter().next().expect("only a batch can be empty");
-        publish_one((&api, &caller), (name, id), event, wait.is_some()).await?
+        publish_one((&api, &caller), (name, id), event, wait.is_some(), arrival).await?
     } else {
-        publish_all((&api, &caller), name, id, events).await?
+        publish_all((&api, &caller), name, id, events, arrival).await?
     };
     // A request that waits must not hold the memory for bodies.
     drop(body);
@@ -122,6 +124,7 @@ async fn publish_one(
     (name, topic): (TopicName, TopicId),
     request: EventRequest<'_>,
     wants_reply: bool,
+    arrival: Arrival,
 ) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
     let now_ms = now_ms(api, std::slice::from_ref(&request)).await?;
@@ -137,6 +140,7 @@ async fn publish_one(
     }
     caller.count_published(api.handle(), 1).await?;
     let check = request.duplicate_check();
+    arrival.admit(api.handle(), topic, &[check]).await?;
     let result = if request.deliver_at.is_some() {
         schedule(publisher, topic, &[event], &[check]).await?.pop().unwrap_or_default()
     } else {
@@ -155,6 +159,7 @@ async fn publish_all(
     name: TopicName,
     topic: TopicId,
     request: Vec<EventRequest<'_>>,
+    arrival: Arrival,
 ) -> Result<PublishedInfo, Problem> {
     let publisher = api.publisher();
     let mut buffers = vec![[0; ID_BYTES]; request.len()];
@@ -169,6 +174,7 @@ async fn publish_all(
     checked.set_keys(&mut events);
     caller.count_published(api.handle(), events.len()).await?;
     let checks: Vec<_> = request.iter().map(EventRequest::duplicate_check).collect();
+    arrival.admit(api.handle(), topic, &checks).await?;
     let mut results = if request.iter().any(|event| event.deliver_at.is_some()) {
         schedule(publisher, topic, &events, &checks).await?
     } else {

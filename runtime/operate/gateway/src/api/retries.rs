@@ -1,7 +1,9 @@
-//! A publish that repeats an attempt with an unknown outcome.
+//! A publish that repeats an attempt with an unknown outcome, or that its client may have repeated meanwhile.
 //!
 //! Such a retry is safe only while the cluster remembers the ids of the first attempt. A long outage or a flood of ids
 //! can end that, and only the client knows how old its first attempt is. So the client sends that age in a header.
+//!
+//! An attempt can also come after its own retry, because it has waited in the socket of a suspended node.
 
 use std::time::Duration;
 
@@ -9,7 +11,9 @@ use axum::http::HeaderMap;
 use tidings_api::PublishedInfo;
 use tidings_core::error::PublishError;
 use tidings_node::handle::NodeHandle;
+use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::id::TopicId;
+use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::GroupName;
 
 use crate::error_codes;
@@ -84,11 +88,61 @@ impl Retry {
 
     /// `None` if the node has stopped.
     async fn window(&self, node: &NodeHandle) -> Option<Duration> {
-        let topic = self.topic;
-        let asked = self.asked.clone();
-        let now_ms = node.cluster_ms();
-        node.read_state(move |state| state.duplicate_window(topic, asked.as_ref(), now_ms))
-            .await
-            .ok()
+        duplicate_window(node, self.topic, self.asked.clone()).await
     }
+}
+
+/// When a publish has reached this node.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    /// The earliest possible time, by the monotonic clock.
+    at: Duration,
+    /// The age of the client's first attempt at that time.
+    first_attempt_age: Duration,
+}
+
+impl Arrival {
+    /// `at` is the [earliest arrival](NodeHandle::earliest_arrival) when the node began to handle the publish.
+    pub(super) fn new(at: Duration, retry: Option<&Retry>) -> Self {
+        Self { at, first_attempt_age: retry.map_or(Duration::ZERO, |retry| retry.age) }
+    }
+
+    /// Refuses events with chosen ids if they have waited for so long that another attempt may have stored them, and
+    /// the topic may have forgotten that. A client that still waits for the response sends them again.
+    pub(super) async fn admit(
+        self,
+        node: &NodeHandle,
+        topic: TopicId,
+        checks: &[DuplicateCheck],
+    ) -> Result<(), Problem> {
+        let waited = || node.now().saturating_sub(self.at);
+        if waited() < PUBLISH_TIMEOUT || checks.iter().all(|&check| check == DuplicateCheck::Off) {
+            return Ok(());
+        }
+        // Boxed, because most publishes have not waited, and their futures should stay small.
+        let window = Box::pin(async {
+            node.catch_up().await.ok()?;
+            duplicate_window(node, topic, None).await
+        });
+        let window = window.await.ok_or(PublishError::Unavailable)?;
+        let waited = waited();
+        if self.first_attempt_age + waited < window {
+            return Ok(());
+        }
+        let detail = format!(
+            "the node was suspended or overloaded, so the request may have waited for {waited:.1?}, and the topic \
+             remembers ids only for {window:.1?}; nothing was stored, so send it again"
+        );
+        Err(Problem::new(error_codes::UNAVAILABLE, detail))
+    }
+}
+
+/// How far back the topic recognizes ids. `asked` is the group of a request. `None` if the node has stopped.
+async fn duplicate_window(
+    node: &NodeHandle,
+    topic: TopicId,
+    asked: Option<GroupName>,
+) -> Option<Duration> {
+    let now_ms = node.cluster_ms();
+    node.read_state(move |state| state.duplicate_window(topic, asked.as_ref(), now_ms)).await.ok()
 }
