@@ -119,7 +119,7 @@ pub struct TopicTypes {
     pub readers: Vec<TopicReader>,
     /// The newest first.
     pub schemas: Vec<RegisteredSchema>,
-    /// The credentials of these schemas that own the topic.
+    /// The credentials that own the topic. It is left empty if there are no schemas.
     pub topic_owners: BTreeSet<CredentialName>,
 }
 
@@ -130,19 +130,14 @@ impl TopicTypes {
     /// These are the schemas of its publishers. If there are none, the schemas of consumers refuse only events that
     /// no group could decode. So a consumer can neither weaken a contract nor keep events from other groups.
     ///
-    /// Once an owner of the topic has described the type, the schemas of credentials that only publish count for
-    /// nothing. So these can neither weaken the owner's contract nor refuse the events of other publishers.
+    /// If the topic has an owner, the schemas of credentials that only publish count for nothing. So these can neither
+    /// weaken a contract nor refuse the events of other publishers.
     pub fn enforced(&self, event_type: &str) -> Vec<&RegisteredSchema> {
         let all = || self.schemas.iter().filter(|schema| schema.event_type == event_type);
-        let is_of_owner = |schema: &RegisteredSchema| {
-            schema.credential.as_ref().is_some_and(|name| self.topic_owners.contains(name))
-        };
-        let is_described = all().any(is_of_owner);
         let is_overruled = |schema: &RegisteredSchema| {
-            is_described
+            !self.topic_owners.is_empty()
                 && schema.owner.is_publisher()
-                && schema.credential.is_some()
-                && !is_of_owner(schema)
+                && schema.credential.as_ref().is_some_and(|name| !self.topic_owners.contains(name))
         };
         let of_type = || all().filter(|schema| !is_overruled(schema));
         if of_type().any(|schema| schema.owner.is_publisher()) {

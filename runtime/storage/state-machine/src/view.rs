@@ -168,12 +168,13 @@ impl StateMachine {
         let readers = name.into_iter().flat_map(|name| self.readers_by_name(name));
         let readers = readers.filter_map(|id| self.groups.get(&id)).map(reader).collect();
         let schemas = self.schemas.of(topic).to_vec();
-        let is_owner = |credential: &&CredentialName| {
-            let found = self.credential(credential).zip(self.topic_name(topic));
-            found.is_some_and(|(credential, topic)| credential.permissions.owns(topic))
+        let topic_owners = match self.topic_name(topic) {
+            Some(topic) if !schemas.is_empty() => {
+                let owners = self.credentials.iter().filter(|(_, it)| it.permissions.owns(topic));
+                owners.map(|(name, _)| name.clone()).collect()
+            }
+            _ => BTreeSet::new(),
         };
-        let credentials = schemas.iter().filter_map(|schema| schema.credential.as_ref());
-        let topic_owners = credentials.filter(is_owner).cloned().collect();
         TopicTypes { readers, schemas, topic_owners }
     }
 

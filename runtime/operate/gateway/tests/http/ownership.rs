@@ -80,6 +80,20 @@ fn a_mere_publisher_can_neither_weaken_nor_tighten_the_schemas_of_the_owner() {
     assert_eq!(statuses(), [201, 422]);
 }
 
+/// The owner has registered no schema, as is usual for a service in Python.
+#[test]
+fn a_mere_publisher_cannot_refuse_the_events_of_an_owner_without_schemas() {
+    let node = served();
+    let sender = Person::with(&node, "sender", json!({"publish": ["users"]}));
+    let registered = sender.ask(&node, "PUT /v1/topics/users/schemas/a.v1", r#"{"type":"string"}"#);
+    assert_eq!(registered.status, 200, "{}", registered.text());
+    let event = json!({"type": "a.v1", "data": 1});
+    assert_eq!(publish(&node, &sender, &event), 422);
+
+    let owner = Person::with(&node, "owner", json!({"own": ["users"]}));
+    assert_eq!(publish(&node, &owner, &event), 201);
+}
+
 /// The group leaves the topic when its credential is narrowed, but keeps the dead letter.
 #[test]
 fn a_dead_letter_of_a_withdrawn_topic_can_be_neither_read_nor_edited() {
