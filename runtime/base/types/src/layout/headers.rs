@@ -97,6 +97,14 @@ impl<'a> ReplyAddress<'a> {
 /// Begins the name of the publisher. Like a reply address, it is no header, and no header can forge it.
 const PUBLISHER_MARK: [u8; 2] = (u16::MAX - 2).to_le_bytes();
 
+/// Begins the stored name of a publisher that has no credential. No name of a credential has this character.
+const PROGRAM_PREFIX: char = '~';
+
+/// The stored name of a program that has named itself. A credential with that name does not own its events.
+pub fn program_as_publisher(program: &str) -> String {
+    format!("{PROGRAM_PREFIX}{program}")
+}
+
 /// Returns encoded headers, which name no publisher yet, with the name of their publisher.
 ///
 /// # Panics
@@ -134,9 +142,15 @@ fn split_address(encoded: &[u8]) -> (&[u8], &[u8]) {
 }
 
 impl Event {
-    /// The credential or the program that has published the event over HTTP, or scheduled it from an instance.
+    /// The credential or the [program](program_as_publisher) that has published the event over HTTP, or scheduled it
+    /// from an instance.
     pub fn publisher(&self) -> Option<&str> {
         split_publisher(self.headers()).map(|(publisher, _)| publisher)
+    }
+
+    /// The name under which operators see its [publisher](Self::publisher).
+    pub fn shown_publisher(&self) -> Option<&str> {
+        self.publisher().map(|publisher| publisher.trim_start_matches(PROGRAM_PREFIX))
     }
 
     /// `None` unless the event is a request.

@@ -10,6 +10,8 @@
 //! The sender is `p` and the name of the publisher, or `g` and the name of the group that has emitted the event, or
 //! empty. With it, a credential finds its own events without reading any event.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +42,9 @@ pub struct ScheduleKey {
 impl ScheduleKey {
     /// Comes before the key of every event.
     pub const MIN: Self = Self { at_ms: 0, sequence: 0 };
+
+    /// Includes the key of every event.
+    pub const ALL: Range<Self> = Self::MIN..Self::after(u64::MAX);
 
     /// Comes after the key of every event that is due at this wall time.
     pub const fn after(wall_ms: u64) -> Self {
@@ -91,11 +96,9 @@ impl ScheduledRef {
         Ok((Self::new(topic, ScheduleKey::parse(&key)?, &event), event))
     }
 
-    /// The keys in [`Table::ScheduledIds`] of all events with this id, or `only` of one. `None` if no id is that long.
-    pub fn keys_of_id(id: &str, only: Option<ScheduleKey>) -> Option<KeyRange> {
-        let all = (ScheduleKey::MIN, ScheduleKey::after(u64::MAX));
-        let (start, end) = only.map_or(all, |key| (key, key.next()));
-        Some(KeyRange { start: id_key(id, start)?, end: Some(id_key(id, end)?) })
+    /// The keys in [`Table::ScheduledIds`] of the events with this id in a range. `None` if no id is that long.
+    pub fn keys_of_id(id: &str, keys: &Range<ScheduleKey>) -> Option<KeyRange> {
+        Some(KeyRange { start: id_key(id, keys.start)?, end: Some(id_key(id, keys.end)?) })
     }
 
     /// Parses a row of [`Table::ScheduledIds`].
@@ -197,8 +200,9 @@ mod tests {
         assert_eq!(ScheduledRef::parse_id_row(TOPIC, by_id).as_ref(), Ok(&scheduled));
         assert_eq!(ScheduledRef::parse_row(TOPIC, by_time), Ok((scheduled, event)));
 
-        let finds =
-            |id: &str| ScheduledRef::keys_of_id(id, None).is_some_and(|it| it.contains(&id_key));
+        let finds = |id: &str| {
+            ScheduledRef::keys_of_id(id, &ScheduleKey::ALL).is_some_and(|it| it.contains(&id_key))
+        };
         assert!(finds("ab"));
         assert!(!["", "a", "ab\0", "abc", &"a".repeat(258)].into_iter().any(finds));
     }
@@ -218,6 +222,7 @@ mod tests {
             headers::encode([(headers::CAUSE, "1"), (headers::SOURCE, group)].into_iter()).unwrap()
         };
         assert!(is_own(&headers::with_publisher(&[], "shop")) && is_own(&emitted_by("carts")));
+        assert!(!is_own(&headers::with_publisher(&[], &headers::program_as_publisher("shop"))));
         assert!(!is_own(&[]) && !is_own(&emitted_by("shop")));
         assert!(!is_own(&headers::with_publisher(&emitted_by("carts"), "other")));
     }

@@ -77,7 +77,7 @@ impl<R> Process<R> {
                 );
             }
             Command::CancelScheduled { topic, id, key, credential } => {
-                let id = ScheduledId { topic, id, key, owner: None };
+                let id = ScheduledId::new(topic, id, key);
                 self.cancel_scheduled(now, (token, id), credential, out)
             }
             Command::RequestCron(request) => self.request_cron(now, (token, *request), out),

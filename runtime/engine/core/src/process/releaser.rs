@@ -58,7 +58,7 @@ enum Phase {
     /// The read was started in an earlier term, so its result is not needed.
     Abandoned,
     /// The fields are as in [`Found`].
-    Proposed { n_cancelled: Vec<u32>, is_cut: bool },
+    Proposed { n_cancelled: Vec<u32>, resume_at: Option<ScheduleKey> },
 }
 
 #[derive(Debug)]
@@ -165,7 +165,7 @@ impl Releaser {
     /// The command that removes the events that a read has found, if a command is needed.
     pub(crate) fn found(&mut self, wall_ms: u64, found: Found) -> Option<Command> {
         let Phase::Reading(read_at) = mem::take(&mut self.phase) else { return None };
-        let Found { mut due, earliest, cancelled, n_cancelled, is_cut, turn } = found;
+        let Found { mut due, earliest, cancelled, n_cancelled, resume_at, turn } = found;
         self.turn = turn;
         // The clock can have gone back during the read.
         let early = due.split_off(due.partition_point(|(it, _)| it.key.at_ms <= wall_ms));
@@ -176,7 +176,7 @@ impl Releaser {
         if due.is_empty() && n_cancelled.is_empty() {
             return None;
         }
-        self.phase = Phase::Proposed { n_cancelled, is_cut };
+        self.phase = Phase::Proposed { n_cancelled, resume_at };
         let released = sections(&due);
         let events = due.into_iter().map(|(it, _)| it).chain(cancelled.into_values()).collect();
         Some(Command::RemoveScheduled { read_at, events, released })
@@ -197,11 +197,16 @@ impl Releaser {
         result: CommandResult,
         state: &StateMachine,
     ) -> Replies {
-        let Phase::Proposed { n_cancelled, is_cut } = &self.phase else { return Replies::new() };
+        let Phase::Proposed { n_cancelled, resume_at } = &self.phase else { return Replies::new() };
         let replies = match result {
             Ok(_) => {
                 self.cancellations.iter_mut().zip(n_cancelled).for_each(|(it, n)| it.n_events += n);
-                let done = self.cancellations.drain(..n_cancelled.len() - usize::from(*is_cut));
+                let n_done = n_cancelled.len() - usize::from(resume_at.is_some());
+                if let Some((unfinished, key)) = self.cancellations.get_mut(n_done).zip(*resume_at)
+                {
+                    unfinished.id.keys.start = key;
+                }
+                let done = self.cancellations.drain(..n_done);
                 done.map(|it| (it.token, Ok(CommandReply::Discarded(it.n_events)))).collect()
             }
             Err(failure) => {

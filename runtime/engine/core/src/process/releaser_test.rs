@@ -133,7 +133,7 @@ impl Leader {
 }
 
 fn of_a(id: &str) -> ScheduledId {
-    ScheduledId { topic: A, id: id.to_owned(), key: None, owner: None }
+    ScheduledId::new(A, id.to_owned(), None)
 }
 
 fn cancelled(token: u64, n_events: usize) -> (Token, CommandResult) {
@@ -223,8 +223,7 @@ fn releases_and_cancellations_do_not_starve_each_other() {
     }
     let replies = leader.step();
     assert_eq!(leader.appended.len(), SCHEDULED_STEP_EVENTS);
-    // The id that reaches the limit can have further events.
-    assert_eq!(replies.len(), CANCELLED_STEP_EVENTS - 1);
+    assert_eq!(replies.len(), CANCELLED_STEP_EVENTS);
     let replies = replies.into_iter().chain(leader.run_at(0));
     assert!(replies.eq((0..2 * CANCELLED_STEP_EVENTS as u64).map(|token| cancelled(token, 1))));
     leader.assert_empty();

@@ -1,6 +1,7 @@
 //! Reads scheduled events from the store: the due events of each topic in turn, the earliest events, and events by their id.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -33,8 +34,8 @@ pub enum ScheduleReadError {
 pub struct ScheduledId {
     pub topic: TopicId,
     pub id: String,
-    /// Selects one of these events.
-    pub key: Option<ScheduleKey>,
+    /// Selects the events in this range.
+    pub keys: Range<ScheduleKey>,
     /// Selects the events of a credential.
     pub owner: Option<EventOwner>,
 }
@@ -58,8 +59,22 @@ impl EventOwner {
     }
 }
 
+/// The selected events among some consecutive events with one id.
+#[derive(Debug, Default)]
+struct IdPage {
+    events: Vec<ScheduledRef>,
+    /// Where the next page starts, if the id has further events.
+    resume_at: Option<ScheduleKey>,
+}
+
 impl ScheduledId {
-    /// Reads the first `n_max` events with the id, and returns the selected events among them. It can wait for the disk.
+    /// Selects all events with this id, or `only` one of them.
+    pub fn new(topic: TopicId, id: String, only: Option<ScheduleKey>) -> Self {
+        let keys = only.map_or(ScheduleKey::ALL, |key| key..key.next());
+        Self { topic, id, keys, owner: None }
+    }
+
+    /// Reads the first `n_max` selected events, however many events of others come before. It can wait for the disk.
     ///
     /// # Errors
     /// If the store cannot be read, or has an invalid row.
@@ -68,14 +83,36 @@ impl ScheduledId {
         store: &Store,
         n_max: usize,
     ) -> Result<Vec<ScheduledRef>, ScheduleReadError> {
-        let Some(keys) = ScheduledRef::keys_of_id(&self.id, self.key) else {
-            return Ok(Vec::new());
-        };
-        let rows =
-            store.scan(Table::ScheduledIds(self.topic), &keys, n_max, usize::MAX)?.value.rows;
-        let is_selected = |value: &[u8]| self.owner.as_ref().is_none_or(|it| it.owns(value));
-        let selected = rows.into_iter().filter(|(_, value)| is_selected(value));
-        selected.map(|row| Ok(ScheduledRef::parse_id_row(self.topic, row)?)).collect()
+        let mut rest = self.clone();
+        let mut events = Vec::new();
+        loop {
+            let page = rest.read_page(store, CANCELLED_STEP_EVENTS)?;
+            events.extend(page.events);
+            match page.resume_at {
+                Some(key) if events.len() < n_max => rest.keys.start = key,
+                _ => break,
+            }
+        }
+        events.truncate(n_max);
+        Ok(events)
+    }
+
+    fn read_page(&self, store: &Store, n_rows_max: usize) -> Result<IdPage, ScheduleReadError> {
+        let mut page = IdPage::default();
+        let Some(keys) = ScheduledRef::keys_of_id(&self.id, &self.keys) else { return Ok(page) };
+        let read =
+            store.scan(Table::ScheduledIds(self.topic), &keys, n_rows_max, usize::MAX)?.value;
+        for (key, value) in read.rows {
+            let is_selected = self.owner.as_ref().is_none_or(|owner| owner.owns(&value));
+            let event = ScheduledRef::parse_id_row(self.topic, (key, value))?;
+            if read.has_more {
+                page.resume_at = Some(event.key.next());
+            }
+            if is_selected {
+                page.events.push(event);
+            }
+        }
+        Ok(page)
     }
 }
 
@@ -104,8 +141,8 @@ pub(crate) struct Found {
     pub(crate) cancelled: BTreeMap<ScheduleKey, ScheduledRef>,
     /// For the first ids of the request, the number of their events in `cancelled`.
     pub(crate) n_cancelled: Vec<u32>,
-    /// Whether the last of these ids can have further events.
-    pub(crate) is_cut: bool,
+    /// Where the next read continues, if the last of these ids has further events.
+    pub(crate) resume_at: Option<ScheduleKey>,
     /// The topic whose turn is next.
     pub(crate) turn: TopicId,
 }
@@ -115,13 +152,12 @@ impl ScheduleRead {
         let mut found = Found { earliest: self.due, turn: self.turn, ..Found::default() };
         for id in &self.ids {
             let n_before = found.cancelled.len();
-            let mut events = id.find(store, CANCELLED_STEP_EVENTS)?;
-            events.retain(|event| !found.cancelled.contains_key(&event.key));
-            events.truncate(CANCELLED_STEP_EVENTS - n_before);
-            found.cancelled.extend(events.into_iter().map(|event| (event.key, event)));
+            // Only one page, so that the events of other publishers with this id cannot delay the due events.
+            let page = id.read_page(store, CANCELLED_STEP_EVENTS - n_before)?;
+            found.cancelled.extend(page.events.into_iter().map(|event| (event.key, event)));
             found.n_cancelled.push((found.cancelled.len() - n_before) as u32);
-            found.is_cut = CANCELLED_STEP_EVENTS <= found.cancelled.len();
-            if found.is_cut {
+            found.resume_at = page.resume_at;
+            if found.resume_at.is_some() || found.cancelled.len() >= CANCELLED_STEP_EVENTS {
                 break;
             }
         }

@@ -101,7 +101,10 @@ fn plan(
     let topics = state.scheduled().keys().copied();
     topics
         .filter(|&topic| only.is_none_or(|only| only == topic) && may_cancel(topic))
-        .map(|topic| ScheduledId { topic, id: id.to_owned(), key: None, owner: owner.clone() })
+        .map(|topic| ScheduledId {
+            owner: owner.clone(),
+            ..ScheduledId::new(topic, id.to_owned(), None)
+        })
         .collect()
 }
 

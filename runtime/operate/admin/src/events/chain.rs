@@ -311,7 +311,7 @@ impl Admin {
             kind: event.kind().to_owned(),
             key: (!key.is_empty()).then(|| String::from_utf8_lossy(key).into_owned()),
             stored_at: time_text(stored.stored_ms),
-            published_by: event.publisher().map(str::to_owned),
+            published_by: event.shown_publisher().map(str::to_owned),
             timer: self.timer_of(stored).map(|timer| timer.name),
             pending_timers,
             cause,

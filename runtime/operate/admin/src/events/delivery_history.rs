@@ -126,7 +126,7 @@ impl Admin {
             topic: self.reader.topic_text(found.topic),
             event: EventInfo::new(found.event.position(found.offset), &found.event),
             stored_at: time_text(found.stored_ms),
-            published_by: found.event.publisher().map(str::to_owned),
+            published_by: found.event.shown_publisher().map(str::to_owned),
             caused_by,
             groups,
             note: if is_complete { NOTE.to_owned() } else { format!("{INCOMPLETE_NOTE}; {NOTE}") },

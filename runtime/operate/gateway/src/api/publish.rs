@@ -18,6 +18,7 @@ use tidings_node::handle::publish::RawPublisher;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
+use tidings_types::layout::headers::program_as_publisher;
 use tidings_types::limits::PUBLISH_TIMEOUT;
 use tidings_types::name::TopicName;
 use tidings_types::offset::EventPosition;
@@ -80,8 +81,12 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     }
     let client = caller.name(&head.headers);
     api.publisher().add_client(id, client);
-    if let Some(client) = client {
-        name_publisher(&mut events, client);
+    match client {
+        Some(credential) if caller.sent_secret().is_some() => {
+            name_publisher(&mut events, credential)
+        }
+        Some(program) => name_publisher(&mut events, &program_as_publisher(program)),
+        None => {}
     }
     // Boxed, because most publishes are no retries, and their futures should stay small.
     if let Some(retry) = &mut retry {

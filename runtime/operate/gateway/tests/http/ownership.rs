@@ -163,3 +163,33 @@ fn a_publisher_cancels_only_its_own_scheduled_events_and_the_owner_all() {
     set_permissions(&node, "cy", &json!({"consume": {}, "publish": []}));
     assert_eq!(cy.ask(&node, "DELETE /v1/scheduled/e", "").status, 404);
 }
+
+/// The other events are due earlier, and are more than the node and the leader read at once.
+#[test]
+fn the_scheduled_events_of_others_with_the_same_id_hide_no_event_from_its_publisher() {
+    let node = served();
+    let shop = Person::with(&node, "shop", json!({"publish": ["users"]}));
+    let of_other = |number: u32| {
+        let headers = [("source", number.to_string())];
+        json!({"id": "e", "type": "a.v1", "data": 1, "deliver_at": "1h", "headers": headers})
+            .to_string()
+    };
+    let others: Vec<_> = (0..1_100).map(of_other).collect();
+    assert_eq!(node.post_lines(EVENTS, &others.join("\n")).status, 201);
+    let own = json!({"id": "e", "type": "a.v1", "data": 2, "deliver_at": "2h"});
+    assert_eq!(publish(&node, &shop, &own), 201);
+
+    assert_eq!(shop.ask(&node, "DELETE /v1/scheduled/e", "").json(), json!({"cancelled": 1}));
+    assert_eq!(node.get("/v1/scheduled?limit=1").json()["more"], 1_099);
+}
+
+#[test]
+fn a_credential_cannot_cancel_the_event_of_a_program_with_its_name() {
+    let node = served();
+    let shop = Person::with(&node, "shop", json!({"publish": ["users"]}));
+    let headers = "content-type: application/json\r\nuser-agent: shop tidings-python/0.1.0\r\n";
+    let event = json!({"id": "e", "type": "a.v1", "data": 1, "deliver_at": "1h"});
+    assert_eq!(node.ask("POST", EVENTS, headers, &event.to_string()).status, 201);
+    assert_eq!(shop.ask(&node, "DELETE /v1/scheduled/e", "").status, 404);
+    assert_eq!(node.ask("DELETE", "/v1/scheduled/e", "", "").json(), json!({"cancelled": 1}));
+}
