@@ -378,7 +378,12 @@ impl GroupProblems<'_> {
                 format!("its limit of {}", show_size(n_bytes)),
                 format!("Raise the limit with `tidings group set {name} --state-bytes SIZE`"),
             ),
-            None => ("its share of the disk".to_owned(), "Add disk space".to_owned()),
+            None => (
+                "its share of the disk".to_owned(),
+                "Add disk space, or free the space of handled events in a large topic (try `tidings topic set TOPIC \
+                 --bytes SIZE --dry-run`)"
+                    .to_owned(),
+            ),
         };
         let detail = format!(
             "{name} has reached {limit}. {} with an event that makes its state larger. Nothing is lost, and all \
