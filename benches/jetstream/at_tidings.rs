@@ -143,7 +143,10 @@ async fn create_credential(node: &Running) -> Result<Secret> {
     let secret = Secret::generate(name.clone());
     let credential = Credential::new(permissions, secret.verifier(), 0);
     node.handle()
-        .run(Command::ChangeCredential { name, change: CredentialChange::Create(credential) })
+        .run(Command::ChangeCredential {
+            name,
+            change: CredentialChange::Create(Box::new(credential)),
+        })
         .await?;
     Ok(secret)
 }

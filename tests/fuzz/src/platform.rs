@@ -268,7 +268,7 @@ fn setup() -> Vec<Command> {
         let consume = groups.clone().map(|group| (group, patterns())).collect();
         let permissions = Permissions { consume, publish: patterns(), ..Permissions::default() };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-        let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
+        let change = CredentialChange::Create(Box::new(Credential::new(permissions, verifier, 0)));
         for name in groups {
             let timers = name.timer_topic().ok().filter(|_| name.as_str() == "ledger");
             let topics = topics.iter().map(|it| TopicName::new(*it).expect("the name is valid"));

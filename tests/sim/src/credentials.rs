@@ -36,6 +36,6 @@ pub(crate) fn create_credential(plan: &Plan, at: usize, now_us: u64) -> Command 
     let credential = Credential::new(permissions(plan, 0), verifier, 0);
     Command::ChangeCredential {
         name: credential_name(at),
-        change: CredentialChange::Create(credential),
+        change: CredentialChange::Create(Box::new(credential)),
     }
 }

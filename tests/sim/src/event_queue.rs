@@ -16,7 +16,6 @@ use crate::workers::WorkerKey;
 
 /// An event of the simulation.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum SimEvent {
     /// For this start of a node's process. Ignored after it has ended.
     To {

@@ -52,7 +52,7 @@ impl Admin {
         let (verifier, issued_ms) = (secret.verifier(), self.node.wall_ms());
         let expiry = lifetime.map(|lifetime| Expiry::after(issued_ms, millis(lifetime)));
         let credential = Credential { expiry, ..Credential::new(permissions, verifier, issued_ms) };
-        self.change_credential(name, CredentialChange::Create(credential)).await?;
+        self.change_credential(name, CredentialChange::Create(Box::new(credential))).await?;
         Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })
     }
 

@@ -149,11 +149,11 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
     let groups: Vec<_> = names("group", 6).iter().map(|it| GroupName::new(it).unwrap()).collect();
     let consume = groups.iter().map(|it| (it.clone(), Default::default())).collect();
     let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-    let change = CredentialChange::Create(Credential::new(
+    let change = CredentialChange::Create(Box::new(Credential::new(
         Permissions { consume, ..Permissions::default() },
         verifier,
         0,
-    ));
+    )));
     command(&mut state, Command::ChangeCredential { name: name.clone(), change }).unwrap();
     let exceeded = ShareExceeded { share: Share::Schedules, limit: 500 };
     for (number, group) in (1..).zip(groups) {

@@ -38,7 +38,7 @@ impl Cluster {
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let change = match self.0.credentials.contains_key(credential) {
             true => CredentialChange::SetPermissions(permissions),
-            false => CredentialChange::Create(Credential::new(permissions, verifier, 0)),
+            false => CredentialChange::Create(Box::new(Credential::new(permissions, verifier, 0))),
         };
         self.change(credential, change);
     }

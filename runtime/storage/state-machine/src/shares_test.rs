@@ -32,7 +32,7 @@ fn with_credentials() -> StateMachine {
     for name in ["noise", "quiet"] {
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
         let credential = Credential::new(permissions(name, 8), verifier, 0);
-        change(&mut state, name, CredentialChange::Create(credential));
+        change(&mut state, name, CredentialChange::Create(Box::new(credential)));
     }
     state
 }

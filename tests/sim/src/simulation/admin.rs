@@ -19,7 +19,6 @@ use crate::workload::EventType;
 
 /// A request to the cluster.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum AdminRequest {
     Command(Command),
     /// Sets or removes the state of a key of the stateful group.

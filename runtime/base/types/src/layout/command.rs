@@ -318,8 +318,8 @@ pub enum Command {
 /// A change to one credential. The order is persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CredentialChange {
-    /// It is refused if the credential exists.
-    Create(Credential),
+    /// It is refused if the credential exists. It is boxed, so that it makes no other command larger.
+    Create(Box<Credential>),
     /// Replaces the permissions, also for running instances.
     SetPermissions(Permissions),
     /// Replaces the secret. A secret that an earlier rotation has kept becomes invalid.

@@ -44,7 +44,7 @@ impl Cluster {
             ..Permissions::default()
         };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-        let change = CredentialChange::Create(Credential::new(permissions, verifier, 0));
+        let change = CredentialChange::Create(Box::new(Credential::new(permissions, verifier, 0)));
         cluster.apply(Command::ChangeCredential { name: credential(), change });
         for number in [1, 2] {
             cluster.apply(Command::OpenInstance {

@@ -14,7 +14,6 @@ use crate::time::clock_agreement::ClockReading;
 
 /// Encoded with bincode, so variants may only be added at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the most frequent")]
 pub(crate) enum PeerMessage {
     /// A message from one process to another process.
     Process(Message),

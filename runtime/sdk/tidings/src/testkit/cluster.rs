@@ -235,7 +235,8 @@ impl TestCluster {
         let (secret, issued_ms) = (Secret::generate(name), self.any().handle().wall_ms());
         let (permissions, verifier) = (permissions(consume, publish), secret.verifier());
         let credential = TestCredential::new(secret);
-        let create = CredentialChange::Create(Credential::new(permissions, verifier, issued_ms));
+        let create =
+            CredentialChange::Create(Box::new(Credential::new(permissions, verifier, issued_ms)));
         self.change_credential(&credential, create).await;
         credential
     }

@@ -34,7 +34,7 @@ impl StateMachine {
             (CredentialChange::Create(_), None) if CREDENTIALS_MAX <= self.credentials.len() => {
                 return Err(Refused::TooManyCredentials);
             }
-            (CredentialChange::Create(credential), None) => credential,
+            (CredentialChange::Create(credential), None) => *credential,
             (_, None) => return Err(Refused::NoSuchCredential { name }),
             (CredentialChange::Revoke, Some(_)) => {
                 Arc::make_mut(&mut self.credentials).remove(&name);

@@ -35,7 +35,7 @@ fn change(change: CredentialChange) -> Command {
 fn with_credential() -> StateMachine {
     let (mut state, permissions) = (StateMachine::new(), Permissions::default());
     let credential = Credential::new(permissions, verifier(1), 0);
-    run(&mut state, change(CredentialChange::Create(credential))).unwrap();
+    run(&mut state, change(CredentialChange::Create(Box::new(credential)))).unwrap();
     state
 }
 
