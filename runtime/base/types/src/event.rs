@@ -10,6 +10,22 @@ use crate::seam::Rng;
 /// Size of an event without its id, type, key, headers and payload.
 pub const EVENT_FIXED_BYTES: usize = 28;
 
+/// When a stored event enters its topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EventTiming {
+    /// At once.
+    Immediate,
+    /// At its [time](NewEvent::time_ms). Until then, it is among the scheduled events of its topic.
+    Scheduled,
+}
+
+impl EventTiming {
+    /// The timing of an event that is scheduled, or is not.
+    pub const fn of(is_scheduled: bool) -> Self {
+        if is_scheduled { Self::Scheduled } else { Self::Immediate }
+    }
+}
+
 /// An event before encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NewEvent<'a> {

@@ -14,7 +14,7 @@ use tidings_node::service::headers::of_emitted;
 use tidings_node::telemetry::spans::PublishSpans;
 use tidings_schema::CheckedEvents;
 use tidings_types::derived_id::DerivedIds;
-use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::reply;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -30,7 +30,7 @@ use crate::problem::Problem;
 #[derive(Debug, Default)]
 pub(crate) struct Emitted {
     /// One section for each topic, and another one for its scheduled events.
-    sections: BTreeMap<(TopicName, bool), RecordsBuilder>,
+    sections: BTreeMap<(TopicName, EventTiming), RecordsBuilder>,
     /// The section of the reply.
     reply: Option<Bytes>,
     /// Set by the first event.
@@ -104,10 +104,10 @@ impl Emitted {
         let spans = PublishSpans::start(|| topic.to_string(), &[event]);
         let event = spans.traced_one(&event);
 
-        let is_scheduled = request.deliver_at.is_some();
-        let section = self.sections.entry((topic, is_scheduled));
+        let timing = EventTiming::of(request.deliver_at.is_some());
+        let section = self.sections.entry((topic, timing));
         let section = section.or_insert_with(|| RecordsBuilder::with_capacity(0));
-        if is_scheduled {
+        if timing == EventTiming::Scheduled {
             section.mark_scheduled();
         }
         section.push_with(&event, request.duplicate_check());
@@ -136,11 +136,11 @@ impl Emitted {
         let n_bytes = self.sections.values().map(RecordsBuilder::n_bytes).sum();
         let emission = cause.delivery.emission(group.as_str(), n_bytes);
         let mut sealed = Vec::new();
-        for ((name, is_scheduled), section) in self.sections {
+        for ((name, timing), section) in self.sections {
             let topic = publisher.topic_on_behalf_of(&name, caller.credential()).await?;
             // A reaction to a dead letter is not repeated, so its events would be lost.
             if cause.delivery.given_up.is_none()
-                && let Err(refused) = publisher.check_emission(topic, is_scheduled, &emission)
+                && let Err(refused) = publisher.check_emission(topic, timing, &emission)
             {
                 let detail = format!("cannot emit an event to {name}: {refused}");
                 let code = error_codes::find(PublishError::from(refused).code());

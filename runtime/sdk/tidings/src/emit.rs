@@ -5,7 +5,7 @@ use serde::Serialize;
 use tidings_core::worker_batches::Delivery;
 use tidings_types::derived_id::DerivedIds;
 use tidings_types::disk_share::Emission;
-use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::layout::records::{Records, RecordsBuilder};
 use tidings_types::layout::reply;
@@ -242,9 +242,9 @@ impl Emitted {
             for other in &section.other_types {
                 publisher.topic_of(other).await?;
             }
+            let timing = EventTiming::of(section.is_scheduled);
             if let Some(emission) = &emission
-                && let Err(refused) =
-                    publisher.check_emission(topic, section.is_scheduled, emission)
+                && let Err(refused) = publisher.check_emission(topic, timing, emission)
             {
                 let why =
                     format!("cannot emit an event to {}: {refused}", section.first_type.topic);

@@ -16,7 +16,7 @@ use tidings_node::handle::NodeHandle;
 use tidings_node::handle::publish;
 use tidings_types::disk_share::Emission;
 use tidings_types::effect::Refused;
-use tidings_types::event::{ID_BYTES, NewEvent};
+use tidings_types::event::{EventTiming, ID_BYTES, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 use tidings_types::limits::{PUBLISH_REFUSED_PAUSE, PUBLISH_TIMEOUT};
@@ -337,10 +337,10 @@ impl Publisher {
     pub(crate) fn check_emission(
         &self,
         topic: TopicId,
-        is_scheduled: bool,
+        timing: EventTiming,
         emission: &Emission<'_>,
     ) -> Result<(), Refused> {
-        self.node.check_emission(topic, is_scheduled, emission)
+        self.node.check_emission(topic, timing, emission)
     }
 
     /// The topic of an event type. The first call creates the topic and registers the schema.

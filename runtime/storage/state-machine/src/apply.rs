@@ -42,6 +42,7 @@ use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{
     Accepted, BatchReply, CommandReply, Effect, OffsetRange, OutcomeRefused, Refused,
 };
+use tidings_types::event::EventTiming;
 use tidings_types::id::{GroupId, ProducerId, TopicId};
 use tidings_types::layout::Malformed;
 use tidings_types::layout::acks::{AckRange, Acks, cut_message};
@@ -174,7 +175,7 @@ fn apply_records(
             Ok((offsets, duplicates.ok_or(Refused::ResultExpired { sequence })?))
         }),
         SequenceCheck::Next => {
-            let room = state.disk_shares.check_topic(records.topic, false);
+            let room = state.disk_shares.check_topic(records.topic, EventTiming::Immediate);
             let answer = room.and_then(|()| accept_records(state, at, &records, effects));
             let kept = answer.as_ref().map(|&(offsets, _)| offsets).map_err(Refused::clone);
             state.producers.record((producer, sequence), kept, state.ts_ms);

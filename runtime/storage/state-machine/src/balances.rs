@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tidings_types::disk_share::DiskShares;
+use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 
 /// The full topics that a group tells apart. Further topics are counted together with the last of them.
@@ -34,6 +35,6 @@ impl Balances {
 
     /// Ends the balances of the topics that have room again.
     pub(crate) fn retain_full(&mut self, shares: &DiskShares) {
-        self.0.retain(|&topic, _| shares.check_topic(topic, true).is_err());
+        self.0.retain(|&topic, _| shares.check_topic(topic, EventTiming::Scheduled).is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use tidings_types::disk_share::{Emission, Holder, Overdraft, ShareLimits};
 use tidings_types::effect::{Effect, OutcomeRefused, Refused};
-use tidings_types::event::NewEvent;
+use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::entry::SectionKind;
@@ -38,7 +38,7 @@ fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
     assert_eq!(state.disk_shares().used_up, [Holder::Events(TOPIC)].into());
     let refused = Err(Refused::DiskShareUsedUp { share_bytes: 40 << 20 });
     assert_eq!(publish(&mut state, TOPIC, 0), refused);
-    assert_eq!(state.disk_shares().check_topic(TOPIC, true), refused);
+    assert_eq!(state.disk_shares().check_topic(TOPIC, EventTiming::Scheduled), refused);
     assert_eq!(publish(&mut state, TopicId::new(2), 1), Ok(()));
     assert!(decide(&mut state, 48));
     assert_eq!(publish(&mut state, TOPIC, 2), Ok(()));
@@ -95,7 +95,7 @@ fn overdraw(state: &mut StateMachine, group: GroupId, topic: TopicId, n_events: 
 /// Whether a group may emit so many bytes for an event of 1,000 bytes.
 fn may_emit(state: &StateMachine, group: &str, n_bytes: usize) -> bool {
     let emission = Emission { group, n_bytes, cause_topic: TOPIC, cause_bytes: 1_000 };
-    state.disk_shares().check_emission(TOPIC, false, &emission).is_ok()
+    state.disk_shares().check_emission(TOPIC, EventTiming::Immediate, &emission).is_ok()
 }
 
 #[test]

@@ -17,7 +17,7 @@ use crate::state::StateMachine;
 impl StateMachine {
     /// Counts a section that a group has emitted towards its overdraft, if the topic is full.
     pub(crate) fn charge_overdraft(&mut self, group: GroupId, records: &Records) {
-        if self.disk_shares.check_topic(records.topic, records.is_scheduled()).is_ok() {
+        if self.disk_shares.check_topic(records.topic, records.timing()).is_ok() {
             return;
         }
         let Ok(group) = group_mut(&mut self.groups, group) else { return };

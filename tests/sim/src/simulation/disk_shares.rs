@@ -92,10 +92,10 @@ impl Simulation {
     /// The result of a handler of the first group that has emitted a section, as a real worker decides it.
     pub(crate) fn emit(&mut self, at: usize, cause: &Delivery, section: Bytes) -> DeliveryResult {
         let records = Records::parse(section.clone()).expect("the simulator has built it");
-        let (topic, is_scheduled) = (records.topic, records.is_scheduled());
+        let topic = records.topic;
         let (shares, group) = (self.known_shares(at), group_name(0));
         let emission = cause.emission(group.as_str(), records.n_bytes());
-        if let Err(refused) = shares.check_emission(topic, is_scheduled, &emission) {
+        if let Err(refused) = shares.check_emission(topic, records.timing(), &emission) {
             self.stats.emits_without_room += 1;
             let after = Duration::from_millis(self.rng.between(200, 600));
             let message = refused.to_string();

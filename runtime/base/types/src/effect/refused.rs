@@ -7,6 +7,7 @@ use crate::credential::{Forbidden, TopicPattern};
 use crate::cron::ScheduleRefused;
 use crate::disk_share::{DiskShares, Emission, Holder};
 use crate::erasure::ALL_ERASURES_BYTES_MAX;
+use crate::event::EventTiming;
 use crate::id::{GroupId, Sequence, TopicId};
 use crate::limits::{
     ALL_BOOKMARKS_BYTES_MAX, ALL_SCHEMA_BYTES_MAX, ALL_SUBSCRIPTIONS_MAX, ALL_TYPES_MAX,
@@ -236,9 +237,10 @@ pub enum Refused {
 
 impl DiskShares {
     /// Checks that a topic may get further events, or further scheduled events.
-    pub fn check_topic(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
+    pub fn check_topic(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
         // Scheduled events end up in their topic.
-        let may_schedule = !is_scheduled || self.may_grow(Holder::Scheduled(topic));
+        let may_schedule =
+            timing == EventTiming::Immediate || self.may_grow(Holder::Scheduled(topic));
         match may_schedule && self.may_grow(Holder::Events(topic)) {
             true => Ok(()),
             false if self.is_disk_full => Err(Refused::DiskFull),
@@ -250,13 +252,13 @@ impl DiskShares {
     pub fn check_emission(
         &self,
         topic: TopicId,
-        is_scheduled: bool,
+        timing: EventTiming,
         emission: &Emission<'_>,
     ) -> Result<(), Refused> {
         if self.may_overdraw(emission) {
             return Ok(());
         }
-        self.check_topic(topic, is_scheduled)
+        self.check_topic(topic, timing)
     }
 }
 

@@ -27,7 +27,7 @@ use super::byte_reader::{ByteReader, Malformed};
 use super::compression::{Compressed, compress};
 use crate::duplicate::DuplicateCheck;
 pub use crate::event::EVENT_FIXED_BYTES;
-use crate::event::NewEvent;
+use crate::event::{EventTiming, NewEvent};
 use crate::id::{ProducerId, Sequence, TopicId};
 use crate::key::key_hash;
 use crate::limits::{COMPRESSED_BYTES_MIN, SECTION_BYTES_MAX};
@@ -303,6 +303,11 @@ impl Records {
     /// Whether its events are appended to the topic later.
     pub const fn is_scheduled(&self) -> bool {
         self.flags & FLAG_SCHEDULED != 0
+    }
+
+    /// When its events enter the topic.
+    pub const fn timing(&self) -> EventTiming {
+        EventTiming::of(self.is_scheduled())
     }
 
     /// Whether any of its events asks for a reply.

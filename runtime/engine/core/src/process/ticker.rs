@@ -14,7 +14,7 @@ use tidings_types::cron::{
     ScheduleRequest, TickData, TickEvent, Timing,
 };
 use tidings_types::effect::Refused;
-use tidings_types::event::NewEvent;
+use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::GroupId;
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers;
@@ -94,7 +94,10 @@ impl Ticker {
 
     fn can_tick(&self, schedule: &CronSchedule, state: &StateMachine) -> bool {
         !state.awaits_last_tick(schedule)
-            && state.disk_shares().check_topic(schedule.definition.topic, false).is_ok()
+            && state
+                .disk_shares()
+                .check_topic(schedule.definition.topic, EventTiming::Immediate)
+                .is_ok()
             && !self.unreadable.contains(&schedule.revision)
     }
 

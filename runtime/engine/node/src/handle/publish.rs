@@ -18,7 +18,7 @@ use tidings_types::credential::Forbidden;
 use tidings_types::disk_share::Emission;
 use tidings_types::duplicate::{Duplicate, DuplicateCheck};
 use tidings_types::effect::{CommandReply, Refused};
-use tidings_types::event::{ID_BYTES, IdMaker, NewEvent};
+use tidings_types::event::{EventTiming, ID_BYTES, IdMaker, NewEvent};
 use tidings_types::id::{GroupId, ProducerId, Sequence, TopicId};
 use tidings_types::layout::command::Command;
 use tidings_types::layout::headers::with_publisher;
@@ -263,7 +263,7 @@ impl RawPublisher {
         records.push_all(events, checks);
         records.mark_scheduled();
         let records = records.finish(topic, ProducerId::NONE, Sequence::new(0)).to_vec();
-        let check_room = || self.check_room(topic, true);
+        let check_room = || self.check_room(topic, EventTiming::Scheduled);
         match self.run_patiently(Command::Schedule { records }, check_room).await {
             Ok(CommandReply::Scheduled(duplicates)) => Ok(duplicates),
             Err(CommandError::Refused(refused)) => Err(refused.into()),
@@ -324,8 +324,8 @@ impl RawPublisher {
     ///
     /// # Errors
     /// If they have used up their quota or their share of the disk.
-    pub fn check_room(&self, topic: TopicId, is_scheduled: bool) -> Result<(), Refused> {
-        self.inner.shared.topics.check_room(topic, is_scheduled, None)
+    pub fn check_room(&self, topic: TopicId, timing: EventTiming) -> Result<(), Refused> {
+        self.inner.shared.topics.check_room(topic, timing, None)
     }
 
     /// As [`Self::check_room`], for the events of a handler, which may also use the overdraft of their group.
@@ -335,10 +335,10 @@ impl RawPublisher {
     pub fn check_emission(
         &self,
         topic: TopicId,
-        is_scheduled: bool,
+        timing: EventTiming,
         emission: &Emission<'_>,
     ) -> Result<(), Refused> {
-        self.inner.shared.topics.check_room(topic, is_scheduled, Some(emission))
+        self.inner.shared.topics.check_room(topic, timing, Some(emission))
     }
 
     /// Writes a new id for an event of this wall time into the buffer.
@@ -388,7 +388,7 @@ impl RawPublisher {
             return store.publish(&name, events, permit).map(Pending::Store);
         }
         // The state machine would refuse them too, but only after they have taken space in the log.
-        self.check_room(topic, false)?;
+        self.check_room(topic, EventTiming::Immediate)?;
         let now = self.inner.shared.clock.now();
         let batch = self.inner.shared.batches.of(topic);
         let pushed = batch.push_all(events, checks, permit, now);

@@ -12,7 +12,7 @@ use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
 use tidings_types::erasure::Erasure;
-use tidings_types::event::NewEvent;
+use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
@@ -163,7 +163,7 @@ impl NodeHandle {
         let mut sections = Vec::with_capacity(builders.len());
         for (Destination { topic, is_scheduled }, mut records) in builders {
             // The state machine would refuse them too, but only after they have taken space in the log.
-            self.publisher.check_room(topic, is_scheduled)?;
+            self.publisher.check_room(topic, EventTiming::of(is_scheduled))?;
             if is_scheduled {
                 records.mark_scheduled();
             }

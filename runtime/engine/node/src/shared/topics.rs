@@ -8,6 +8,7 @@ use std::sync::{PoisonError, RwLock};
 
 use tidings_types::disk_share::{DiskShares, Emission};
 use tidings_types::effect::Refused;
+use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::name::{TopicName, TopicSource};
 
@@ -111,19 +112,19 @@ impl TopicTable {
     pub(crate) fn check_room(
         &self,
         topic: TopicId,
-        is_scheduled: bool,
+        timing: EventTiming,
         emission: Option<&Emission<'_>>,
     ) -> Result<(), Refused> {
-        if !is_scheduled && !self.is_any_share_used_up.load(Ordering::Relaxed) {
+        if timing == EventTiming::Immediate && !self.is_any_share_used_up.load(Ordering::Relaxed) {
             return Ok(());
         }
         let (full_schedules, shares) = &*self.limits.read().unwrap_or_else(PoisonError::into_inner);
-        if is_scheduled && full_schedules.contains(&topic) {
+        if timing == EventTiming::Scheduled && full_schedules.contains(&topic) {
             return Err(Refused::ScheduleFull);
         }
         match emission {
-            Some(emission) => shares.check_emission(topic, is_scheduled, emission),
-            None => shares.check_topic(topic, is_scheduled),
+            Some(emission) => shares.check_emission(topic, timing, emission),
+            None => shares.check_topic(topic, timing),
         }
     }
 

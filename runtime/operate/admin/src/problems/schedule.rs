@@ -3,6 +3,7 @@
 use tidings_api::{ProblemInfo, time_text};
 use tidings_config::quantity::show_rounded_size;
 use tidings_state_machine::{CronSchedule, StateMachine};
+use tidings_types::event::EventTiming;
 use tidings_types::limits::TOPIC_SCHEDULED_BYTES_MAX;
 use tidings_types::name::ScheduleName;
 
@@ -34,7 +35,8 @@ pub(crate) fn is_late(state: &StateMachine, schedule: &CronSchedule, wall_ms: u6
 pub(crate) fn overdue_schedules(state: &StateMachine, wall_ms: u64) -> Vec<ProblemInfo> {
     let overdue = state.cron_schedules().iter().filter(|(_, it)| it.next_ms + LATE_MS < wall_ms);
     let describe = |(name, schedule): (&ScheduleName, &CronSchedule)| {
-        let room = state.disk_shares().check_topic(schedule.definition.topic, false);
+        let room =
+            state.disk_shares().check_topic(schedule.definition.topic, EventTiming::Immediate);
         let cause = match room {
             _ if state.awaits_last_tick(schedule) => {
                 "its service has not finished the last tick".to_owned()

@@ -9,7 +9,7 @@ use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
 use tidings_types::erasure::{Erasure, KeyDigest};
-use tidings_types::event::NewEvent;
+use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::claimed_emitters;
 use tidings_types::name::{GroupName, TopicName};
@@ -105,7 +105,7 @@ async fn remove_erased_while_parked(
 async fn report_topic(outbox: &Outbox, node: &NodeHandle) -> Result<Option<TopicId>, CommandError> {
     let publisher = node.publisher();
     let refused = match publisher.topic(&outbox.refused_topic).await {
-        Ok(topic) => match publisher.check_room(topic, false) {
+        Ok(topic) => match publisher.check_room(topic, EventTiming::Immediate) {
             Ok(()) => return Ok(Some(topic)),
             Err(refused) => refused,
         },

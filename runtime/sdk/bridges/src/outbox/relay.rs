@@ -8,6 +8,7 @@ use tidings_api::time_text;
 use tidings_node::error::CommandError;
 use tidings_node::handle::NodeHandle;
 use tidings_types::effect::Refused;
+use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
 use tokio::time::{Instant, sleep};
@@ -159,7 +160,8 @@ impl<'a> Relay<'a> {
         let publisher = self.node.publisher();
         let name = batch::allowed_topic(self.outbox, self.node, &queue.topic)?.ok();
         let topic = name.and_then(|name| publisher.known_topic(&name));
-        Ok(topic.filter(|&topic| publisher.check_room(topic, queue.is_scheduled).is_err()))
+        let timing = EventTiming::of(queue.is_scheduled);
+        Ok(topic.filter(|&topic| publisher.check_room(topic, timing).is_err()))
     }
 
     /// Stores as many rows as fit into a batch, together with the progress `next`. Before that, `advance` moves

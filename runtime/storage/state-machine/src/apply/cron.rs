@@ -4,6 +4,7 @@ use bytes::Bytes;
 use tidings_types::credential::Forbidden;
 use tidings_types::cron::{Advance, Definition, ScheduleRefused};
 use tidings_types::effect::{Effect, Refused};
+use tidings_types::event::EventTiming;
 use tidings_types::filter::EventFilter;
 use tidings_types::id::GroupId;
 use tidings_types::layout::records::Records;
@@ -124,7 +125,7 @@ pub(super) fn tick(
     if advance.is_some_and(|it| it.next_ms <= due_ms) {
         return Err(Refused::Malformed);
     }
-    state.disk_shares.check_topic(topic, false)?;
+    state.disk_shares.check_topic(topic, EventTiming::Immediate)?;
     let (offsets, _) = append_records(state, at, (&records, None), effects);
     let last = LastTick { due_ms, topic, offset: offsets.first };
     state.cron.note_tick(name, last, advance.map(|it| it.next_ms));

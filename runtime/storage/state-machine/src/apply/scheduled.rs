@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use tidings_types::duplicate::Duplicate;
 use tidings_types::effect::{CommandReply, Effect, Refused};
+use tidings_types::event::EventTiming;
 use tidings_types::id::GroupId;
 use tidings_types::layout::records::Records;
 use tidings_types::layout::scheduled::ScheduledRef;
@@ -27,7 +28,7 @@ pub(super) fn add(
     let records = records.ok_or(Refused::Malformed)?;
     check_topic_records(state, &records)?;
     state.schedule.check_room(&records, false)?;
-    state.disk_shares.check_topic(records.topic, true)?;
+    state.disk_shares.check_topic(records.topic, EventTiming::Scheduled)?;
     Ok(CommandReply::Scheduled(add_without_duplicates(state, (&records, None), effects)))
 }
 

@@ -46,6 +46,6 @@ fn check(state: &StateMachine, section: &Bytes) -> Result<Records, Refused> {
     check_topic_records(state, &records)?;
     records.check().map_err(|_| Refused::Malformed)?;
     state.schedule.check_room(&records, false)?;
-    state.disk_shares.check_topic(records.topic, records.is_scheduled())?;
+    state.disk_shares.check_topic(records.topic, records.timing())?;
     Ok(records)
 }
