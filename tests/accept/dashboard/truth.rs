@@ -224,6 +224,41 @@ fn a_topic_shows_its_types_with_their_schemas_and_consumers() {
     });
 }
 
+/// A group starts after an erasure, and its cluster is then restored from a backup.
+#[test]
+#[ignore = "acceptance"]
+fn a_restore_and_the_missing_events_of_a_group_are_shown() {
+    let mut old = Node::started(tidings("serve"));
+    old.run("topic create orders");
+    for key in ["ann", "bob", "ann"] {
+        publish(&old, "orders", "a.v1", key, "{}");
+    }
+    old.run("erase --key ann");
+    let lease = json!({"topics": ["orders"], "wait_ms": 30_000});
+    old.post("/v1/groups/audit/lease", "application/json", lease.to_string()).unwrap();
+    becomes(secs(30), json!(2), || {
+        old.json("/v1/groups/audit")["subscriptions"][0]["missing"].clone()
+    });
+    let backups = old.folder.join("backups");
+    old.command("backup").arg(&backups).text();
+    old.kill();
+    let mut new = Node::new();
+    tidings("restore").arg(&backups).arg("--data").arg(&new.data).text();
+    new.start(tidings("serve"));
+
+    let mut browser = Browser::start();
+    browser.open(&new.page("/cluster"), WIDE);
+    let status = new.json("/v1/status");
+    for name in ["from_cluster", "erasures_known_until"] {
+        browser.wait_for_text(status["restored"][name].as_str().expect("it is text"));
+    }
+    browser.picture("restored");
+    browser.click("td a", "audit");
+    browser.wait_for_text("Some events are missing");
+    assert_eq!(field(&mut browser, ".intro + table td:last-child", "textContent"), "2");
+    browser.picture("missing-events");
+}
+
 mod slow {
     use super::*;
 

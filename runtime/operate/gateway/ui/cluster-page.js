@@ -13,6 +13,7 @@ export function clusterPage() {
   const onNodes = services().filter((service) => !runsOnlyInInstances(service));
   const problems = state.tick.problems.filter((problem) => linkOf(problem) === '#/cluster');
   const incidents = get('/v1/incidents', 3000).value ?? [];
+  const restored = get('/v1/status', 60e3).value?.restored;
   const up = nodes.filter((node) => node.state === 'up').length;
   return h(
     'div',
@@ -31,6 +32,7 @@ export function clusterPage() {
       'div.nodes',
       nodes.map((node) => nodeView(node, nodes.length > 1)),
     ),
+    restored ? restoredView(restored) : null,
     instancesView(instances),
     h(
       'div.columns',
@@ -185,6 +187,32 @@ function nodeView(node, hasOthers) {
             : h('button.button', { onclick: () => openReplace(node.name) }, 'Replace'),
         )
       : null,
+  );
+}
+
+/** The lost cluster from which this one comes, and from when on its erasures and revocations must be repeated. */
+function restoredView({
+  from_cluster: lost,
+  erasures_known_until: erasures,
+  revocations_known_until: revocations,
+}) {
+  return h(
+    'section',
+    { key: 'restored' },
+    h('h2', 'Restored'),
+    h(
+      'p.soft.intro',
+      'This cluster comes from the cluster ',
+      h('code', lost),
+      '. Repeat the erasures and revocations that were made there after these times.',
+    ),
+    h(
+      'dl.pairs',
+      h('dt', 'Erasures known until'),
+      h('dd', erasures),
+      h('dt', 'Revocations known until'),
+      h('dd', revocations),
+    ),
   );
 }
 

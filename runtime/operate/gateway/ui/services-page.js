@@ -274,6 +274,7 @@ function subscriptionsView(service) {
   const all = service.groups.flatMap((group) =>
     group.subscriptions.map((subscription) => ({ ...subscription, group: group.name })),
   );
+  const hasMissing = all.some((it) => it.missing);
   return h(
     'section',
     h('h2', 'Subscriptions'),
@@ -283,6 +284,12 @@ function subscriptionsView(service) {
           'It also subscribes to each new topic that matches ',
           h('code', service.patterns.join(', ')),
           '.',
+        )
+      : null,
+    hasMissing
+      ? h(
+          'p.soft.intro',
+          'Some events are missing: retention, compaction or an erasure had removed them before the service reached them.',
         )
       : null,
     h(
@@ -296,6 +303,7 @@ function subscriptionsView(service) {
           h('th.number.wide-only', 'Next offset'),
           h('th.number', 'Lag'),
           h('th.number', 'Retrying'),
+          hasMissing ? h('th.number', 'Missing') : null,
         ),
       ),
       h(
@@ -322,6 +330,7 @@ function subscriptionsView(service) {
             h('td.number.wide-only', it.ack_floor && number(it.ack_floor)),
             h('td.number', number(it.lag)),
             h('td.number', number(it.retrying)),
+            hasMissing ? h('td.number', number(it.missing)) : null,
           ),
         ),
       ),
