@@ -351,6 +351,9 @@ fn every_kind_is_concealed_limited_erased_and_restored() {
     shop.node.folder.write("keys", keys.collect::<String>());
     shop.in_folder(&format!("erase --keys-from keys {TOPICS} --discard-unhandled --wait")).text();
     shop.assert_only_the_kept_customer_is_left();
+    let kept_row = Sample::new(KEPT, DataKind::RefusalReports).key;
+    let session = shop.postgres.session();
+    becomes(PATIENCE, vec![kept_row], || session.run("select key from tidings.outbox_log"));
 
     shop.in_folder("backup export backups").text();
     assert_eq!(places(&shop.node.folder.join("backups/exports"), ERASED), BTreeSet::new());

@@ -8,6 +8,7 @@ mod shop;
 mod connections;
 mod designs;
 mod disasters;
+mod erasures;
 mod misleading;
 mod rows;
 mod shares;

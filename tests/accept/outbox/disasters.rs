@@ -41,8 +41,8 @@ fn a_restored_cluster_fetches_the_events_that_its_backup_lacks() {
     assert!(shop.bridge()["recent_loss"].is_null());
 }
 
-/// The database still has the rows of the erased key, and the restored cluster reads them again. One of them breaks
-/// its schema, and has its key only in its data.
+/// The lost cluster could not delete the rows of the erased key, and the restored cluster reads them again. The rows
+/// have their keys only in their data, and one of them breaks its schema.
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn the_rows_of_an_erased_key_stay_erased_after_a_restore() {
@@ -62,6 +62,10 @@ fn the_rows_of_an_erased_key_stay_erased_after_a_restore() {
     let rows = [("ann", "1"), ("ann", "true"), ("bob", "true"), ("bob", "2")];
     shop.sql(&rows.map(|(user, n)| insert(user, n)).concat());
     wait_for_events(&shop.node, "t", 2);
+    shop.sql(
+        "create function refuse() returns trigger language plpgsql as $$ begin raise 'no deletions'; end $$;
+         create trigger refuse before delete on tidings.outbox_log for each row execute function refuse()",
+    );
     shop.node.run("erase --key ann --topic t");
     shop.sql(&insert("ann", "3"));
     wait_for_events(&shop.node, "t", 3);
@@ -77,6 +81,14 @@ fn the_rows_of_an_erased_key_stay_erased_after_a_restore() {
     shop.restore();
     wait_for_events(&shop.node, "t", 2);
     assert_erased(&shop.node);
+
+    wait_for_problem(&shop.node, "shop", "may still have rows of erased keys");
+    shop.sql("drop trigger refuse on tidings.outbox_log");
+    shop.wait_for_rows(
+        "select data ->> 'n' from tidings.outbox_log order by position",
+        &["true", "2", "3"],
+    );
+    wait_until(PATIENCE, || !problems_of(&shop.node, "shop").concat().contains("erased keys"));
 }
 
 /// With `synchronous_commit = off`, PostgreSQL 15.20 and 18.6 show a commit before they have written it. A relay that
@@ -113,8 +125,8 @@ fn new_rows_are_published_after_the_database_has_fallen_back_to_a_copy() {
     shop.postgres.keep_copy();
     // Positions follow the clock. This row stands for a server whose clock is an hour ahead of its successor's.
     shop.sql(
-        "insert into tidings.outbox_log (position, bytes, seq, id, topic, type, data, time)
-         values (extract(epoch from now() + '1 hour') * 1e6, 1, 0, 'ahead', 'other', 'a.v1', '0', now())",
+        "insert into tidings.outbox_log (position, bytes, seq, id, topic, type, data, time, committed_at)
+         values (extract(epoch from now() + '1 hour') * 1e6, 1, 0, 'ahead', 'other', 'a.v1', '0', now(), now())",
     );
     shop.restart_node();
     shop.sql(&insert_all(1..=100));
@@ -154,8 +166,8 @@ fn a_restore_that_needs_deleted_rows_is_a_problem_and_later_rows_flow() {
 fn the_clean_up_spares_rows_that_are_young_or_refused_or_not_published() {
     let postgres = Postgres::started();
     postgres.session().run(
-        "insert into tidings.outbox_log (position, bytes, seq, id, topic, type, data, time)
-         select n + 1, 400000, n, n, case n when 0 then 'No Topic' else 't' end, 'a.v1', to_json(n), now()
+        "insert into tidings.outbox_log (position, bytes, seq, id, topic, type, data, time, committed_at)
+         select n + 1, 400000, n, n, case n when 0 then 'No Topic' else 't' end, 'a.v1', to_json(n), now(), now()
          from generate_series(0, 9) n;
          insert into tidings.inbox (consumer_group, topic, source, id, handled_at)
          select 'g', 't', '', n, now() - n * interval '23 hours' from generate_series(1, 6000) n",

@@ -42,6 +42,7 @@ fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
     );
     shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &["ada"]);
     shop.node.run("erase --key ada --yes");
+    shop.wait_for_rows("select key from tidings.outbox_log where key = 'ada'", &[]);
 
     disk.free();
     shop.sql(&insert_clicks(1_601, 1_700));

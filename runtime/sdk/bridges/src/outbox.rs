@@ -19,9 +19,13 @@ mod floor;
 
 mod failure;
 
+mod erased;
+
 mod batch;
 
 mod relay;
+
+mod sweep;
 
 use std::sync::Arc;
 
@@ -33,6 +37,7 @@ use tidings_node::service::{BoxFuture, ServiceEnv, ServiceSpec, TaskSpec};
 use crate::backoff::{Backoff, wall_ms};
 use crate::outbox::relay::{PARKED_WARNING, Relay};
 use crate::outbox::settings::Outbox;
+use crate::outbox::sweep::{FORGOTTEN_WARNING, sweep_for_ever};
 use crate::turns::take_turn;
 
 /// The service that relays an outbox.
@@ -45,7 +50,7 @@ pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, Stri
     let run = Arc::new(move |env: &ServiceEnv| {
         let (outbox, node) = (Arc::clone(&outbox), env.handle.clone());
         let relaying = async move {
-            take_turns(&outbox, &node).await;
+            tokio::join!(take_turns(&outbox, &node), sweep_for_ever(&outbox, &node));
             Ok(())
         };
         Box::pin(relaying) as BoxFuture<'static, _>
@@ -61,6 +66,7 @@ async fn take_turns(outbox: &Outbox, node: &NodeHandle) {
         // The next relay counts these rows again, and the counts of all nodes are added.
         outbox.status.set_refused(0);
         outbox.status.set_warning(PARKED_WARNING, None);
+        outbox.status.set_warning(FORGOTTEN_WARNING, None);
     }
 }
 

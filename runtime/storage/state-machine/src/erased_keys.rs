@@ -1,7 +1,7 @@
-//! The keys that a lost cluster has erased after the state from which this cluster comes.
+//! Erased keys whose old events are still in a source, such as an outbox or a broker.
 //!
-//! Outboxes and brokers still have the events of that time, and this cluster reads them again. The positions that the
-//! lost cluster had reached there are unknown, so an event is judged by the time at which its source has stored it.
+//! Such an event waits there, or a restored cluster reads it again. An erasure has no position in the source, so the
+//! event is judged by the time at which its source has stored it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(crate) const ERASED_KEYS_BYTES_MAX: usize = 4 << 20;
 /// A digest, and the number of its erasure.
 const KEY_BYTES: usize = size_of::<KeyDigest>() + size_of::<u32>();
 
-/// The erased keys whose old events must not enter a restored cluster again. Clones are cheap.
+/// The erased keys whose old events must not enter the cluster. Clones are cheap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasedKeys {
     /// Each key with the index of its reach. A key can have been erased several times.
@@ -28,7 +28,7 @@ pub struct ErasedKeys {
 
 /// Where an erasure applies, and up to when.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Reach {
+pub(crate) struct Reach {
     /// `None` for all topics. Ids would not do, because this cluster gives its new topics other ids.
     topics: Option<BTreeSet<TopicName>>,
     wall_ms: u64,
@@ -48,27 +48,37 @@ impl ErasedKeys {
         })
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
     /// Adds the keys of an erasure, whose topics have these names. Returns `false` if there is no room for them.
     pub(crate) fn add(&mut self, erasure: &Erasure, names: &BTreeMap<TopicId, TopicName>) -> bool {
-        let named = |topics: &BTreeSet<TopicId>| {
-            topics.iter().filter_map(|topic| names.get(topic)).cloned().collect()
-        };
-        let reach = Reach {
-            topics: erasure.scope.topics.as_ref().map(named),
-            wall_ms: erasure.cut.wall_ms,
-        };
-        let n_bytes = codec::encoded_bytes(&reach) + erasure.scope.keys.len() * KEY_BYTES;
-        if self.n_bytes + n_bytes > ERASED_KEYS_BYTES_MAX {
-            return false;
+        let reach = Reach::of(erasure, |topic| names.get(&topic).cloned());
+        let has_room = self.n_bytes + n_bytes(erasure, &reach) <= ERASED_KEYS_BYTES_MAX;
+        if has_room {
+            self.insert(erasure, reach);
         }
+        has_room
+    }
+
+    /// Adds the keys of an erasure regardless of the room, for a set that is not replicated.
+    pub(crate) fn insert(&mut self, erasure: &Erasure, reach: Reach) {
+        self.n_bytes += n_bytes(erasure, &reach);
         let idx = self.reaches.len() as u32;
         Arc::make_mut(&mut self.keys).extend(erasure.scope.keys.iter().map(|&key| (key, idx)));
         Arc::make_mut(&mut self.reaches).push(reach);
-        self.n_bytes += n_bytes;
-        true
     }
+}
+
+impl Reach {
+    pub(crate) fn of(erasure: &Erasure, name_of: impl Fn(TopicId) -> Option<TopicName>) -> Self {
+        let named =
+            |topics: &BTreeSet<TopicId>| topics.iter().copied().filter_map(&name_of).collect();
+        Self { topics: erasure.scope.topics.as_ref().map(named), wall_ms: erasure.cut.wall_ms }
+    }
+}
+
+fn n_bytes(erasure: &Erasure, reach: &Reach) -> usize {
+    codec::encoded_bytes(reach) + erasure.scope.keys.len() * KEY_BYTES
 }

@@ -1,4 +1,4 @@
-//! Queries about wipes: which erasures a node or a backup must still remove from its files, and when.
+//! Queries about wipes: which erasures a node, a backup or an outbox must still remove from its data, and when.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use tidings_types::id::NodeId;
 use tidings_types::offset::LogIndex;
 use tidings_types::seam::millis;
 
+use crate::erased_keys::{ErasedKeys, Reach};
 use crate::state::StateMachine;
 
 impl StateMachine {
@@ -31,6 +32,30 @@ impl StateMachine {
     /// [`StateMachine::last_forgotten_erasure`].
     pub fn erasures_after(&self, index: LogIndex) -> impl Iterator<Item = &Arc<Erasure>> {
         self.erasures.remembered().filter(move |erasure| index < erasure.index)
+    }
+
+    /// Whether keys may have been erased after this entry. `None` stands for the time before this cluster has begun.
+    pub fn has_erased_after(&self, index: Option<LogIndex>) -> bool {
+        let index = self.reached(index);
+        self.last_erased_entry() > index.unwrap_or_default()
+            || (index.is_none() && !self.erased_keys().is_empty())
+    }
+
+    /// The keys of [`StateMachine::erasures_after`] this entry. With `None`, these are all remembered keys, including
+    /// the [keys of a lost cluster](StateMachine::erased_keys).
+    pub fn keys_erased_after(&self, index: Option<LogIndex>) -> ErasedKeys {
+        let index = self.reached(index);
+        let mut keys = if index.is_none() { self.erased_keys() } else { ErasedKeys::default() };
+        for erasure in self.erasures_after(index.unwrap_or_default()) {
+            keys.insert(erasure, Reach::of(erasure, |topic| self.topic_name(topic).cloned()));
+        }
+        keys
+    }
+
+    /// An entry beyond the last erasure is from a lost history, as after the data directories were put back from a
+    /// snapshot. It says nothing about the erasures of this history.
+    fn reached(&self, index: Option<LogIndex>) -> Option<LogIndex> {
+        index.filter(|&index| index <= self.last_erased_entry())
     }
 
     /// The entry of the newest erasure whose keys are no longer known.

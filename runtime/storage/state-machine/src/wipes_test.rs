@@ -51,6 +51,24 @@ fn erasure_is_pending_until_every_member_has_wiped_and_is_forgotten_after_a_week
 }
 
 #[test]
+fn a_source_gets_only_the_keys_that_it_has_not_deleted_yet() {
+    let mut state = with_events(1);
+    assert!(!state.has_erased_after(None));
+    erase(&mut state, 0..1).unwrap();
+    let first = Some(state.applied());
+    assert!(!state.has_erased_after(first));
+    erase(&mut state, 1..2).unwrap();
+    assert!(state.has_erased_after(first));
+    let covered = |index| {
+        let keys = state.keys_erased_after(index);
+        [0_u32, 1].map(|key| keys.covers("topic-0", &key.to_le_bytes(), 0))
+    };
+    assert_eq!(covered(None), [true, true]);
+    assert_eq!(covered(first), [false, true]);
+    assert_eq!(covered(Some(state.applied().next())), [true, true], "that history is lost");
+}
+
+#[test]
 fn only_wiped_erasures_make_room() {
     let mut state = with_events(1);
     erase(&mut state, 0..50_000).unwrap();

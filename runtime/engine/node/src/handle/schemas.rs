@@ -54,6 +54,20 @@ impl NodeHandle {
         Ok(checked)
     }
 
+    /// The keys that [`NodeHandle::check_events`] takes from the payloads, by the index of their event. It is for
+    /// events that are not being published, so it reports no mistakes.
+    ///
+    /// # Errors
+    /// If the node has stopped or does not answer.
+    pub async fn keys_from_payloads(
+        &self,
+        topic: TopicId,
+        events: &[NewEvent<'_>],
+    ) -> Result<Vec<(usize, String)>, PublishError> {
+        let rules = self.rules(topic).await?;
+        Ok(self.check_in_turns(&rules, (events, usize::MAX), None).await.keys)
+    }
+
     /// Registers the schema of a type that `publisher` publishes, once in this process. It does not wait, so that
     /// no event waits for its schema.
     pub fn offer_schema(

@@ -4,14 +4,12 @@
 //! it asks for the position again. Readers need no lock: of two batches after one position, the log refuses the second.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 
 use bytes::Bytes;
 pub use tidings_state_machine::ErasedKeys;
 use tidings_state_machine::Source;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::CommandReply;
-use tidings_types::erasure::Erasure;
 use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::key::key_hash;
@@ -128,16 +126,19 @@ impl NodeHandle {
         Ok(self.read_state(|state| state.erased_keys()).await?)
     }
 
-    /// The remembered erasures from this wall time on, in milliseconds since 1970.
+    /// The keys that were erased after this entry; with `None`, all erased keys that the cluster remembers.
     ///
     /// # Errors
     /// If the node has stopped or does not answer.
-    pub async fn erasures_since(&self, wall_ms: u64) -> Result<Vec<Arc<Erasure>>, CommandError> {
-        let erasures = self.read_state(move |state| {
-            let remembered = state.erasures_after(LogIndex::new(0));
-            remembered.filter(|it| it.cut.wall_ms >= wall_ms).cloned().collect::<Vec<_>>()
+    pub async fn keys_erased_after(
+        &self,
+        index: Option<LogIndex>,
+    ) -> Result<ErasedKeys, CommandError> {
+        // A clone of the state is cheap, and the keys are collected without the PubSub actor.
+        let state = self.read_state(move |state| {
+            state.has_erased_after(index).then(|| Box::new(state.clone()))
         });
-        Ok(erasures.await?)
+        Ok(state.await?.map(|state| state.keys_erased_after(index)).unwrap_or_default())
     }
 
     /// Records, for operators, that a group has emitted these stored events through a source, and not with its acks.

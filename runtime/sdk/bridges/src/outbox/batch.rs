@@ -8,7 +8,6 @@ use tidings_node::handle::sources::{Destination, SourceBatch};
 use tidings_types::credential::Forbidden;
 use tidings_types::duplicate::DuplicateCheck;
 use tidings_types::effect::Refused;
-use tidings_types::erasure::{Erasure, KeyDigest};
 use tidings_types::event::{EventTiming, NewEvent};
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers::claimed_emitters;
@@ -24,23 +23,15 @@ use crate::refusal;
 /// row again. Ids alone would not do: after such a fallback, a sequence gives out old ids for new rows.
 const DUPLICATE_CHECK: DuplicateCheck = DuplicateCheck::Content;
 
-/// Adds rows to an empty batch, and removes from `rows` those that are erased or do not fit. If the batch is too
-/// small, it returns the position of the last row that it has dealt with. The rows up to the position `published`
-/// were parked.
+/// Adds rows to an empty batch, and removes from `rows` those that do not fit. If the batch is too small, it returns
+/// the position of the last row that it has taken. `topics` is the result of [`check`].
 pub(super) async fn fill(
     outbox: &Outbox,
     node: &NodeHandle,
-    published: u64,
+    topics: &BTreeMap<String, TopicId>,
     batch: &mut SourceBatch,
     rows: &mut Vec<Row>,
 ) -> Result<Option<u64>, Failure> {
-    check_emitters(outbox, node, rows).await?;
-    let topics = check(outbox, node, rows).await?;
-    let erased = node.erased_keys().await?;
-    rows.retain(|row| !row.is_erased(&erased));
-    if rows.last().is_some_and(|row| row.position <= published) {
-        remove_erased_while_parked(node, &topics, rows).await?;
-    }
     let has_refusals = rows.iter().any(|row| row.refusal.is_some());
     let report_topic = if has_refusals { report_topic(outbox, node).await? } else { None };
     let mut n_added = 0;
@@ -68,36 +59,6 @@ pub(super) async fn fill(
     }
     rows.truncate(n_added);
     Ok(Some(rows.last().expect("an empty batch takes every event").position))
-}
-
-/// Removes the parked rows whose keys were erased while they waited. With room in their topics, they would have been
-/// events by then.
-async fn remove_erased_while_parked(
-    node: &NodeHandle,
-    topics: &BTreeMap<String, TopicId>,
-    rows: &mut Vec<Row>,
-) -> Result<(), CommandError> {
-    let Some(oldest_ms) = rows.first().map(Row::collected_ms) else { return Ok(()) };
-    let erasures = node.erasures_since(oldest_ms).await?;
-    let mut by_key = BTreeMap::<KeyDigest, Vec<&Erasure>>::new();
-    for erasure in &erasures {
-        for &key in &erasure.scope.keys {
-            by_key.entry(key).or_default().push(erasure);
-        }
-    }
-    rows.retain(|row| {
-        let Some(of_key) = by_key.get(&KeyDigest::of(row.fields.key.as_bytes())) else {
-            return true;
-        };
-        !of_key.iter().any(|erasure| {
-            let has_topic = match topics.get(&row.topic) {
-                Some(&topic) => erasure.scope.has_topic(topic),
-                None => erasure.scope.topics.is_none(),
-            };
-            has_topic && row.collected_ms() <= erasure.cut.wall_ms
-        })
-    });
-    Ok(())
 }
 
 /// The topic for reports, unless it is full or cannot be created. That must not stop the good rows, and the database
@@ -150,12 +111,13 @@ async fn check_emitters(
     Ok(())
 }
 
-/// Refuses the rows that their topics do not take, and returns the topics of the other rows.
-async fn check(
+/// Refuses the rows that may not become events, and returns the topics of the other rows.
+pub(super) async fn check(
     outbox: &Outbox,
     node: &NodeHandle,
     rows: &mut [Row],
 ) -> Result<BTreeMap<String, TopicId>, Failure> {
+    check_emitters(outbox, node, rows).await?;
     let mut by_topic = BTreeMap::<String, Vec<&mut Row>>::new();
     for row in rows {
         if row.refusal.is_none() {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use thiserror::Error;
 use tidings::postgres::describe;
 use tidings_types::limits::EVENT_BYTES_MAX;
+use tidings_types::offset::LogIndex;
 use tokio::time::timeout;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
@@ -33,7 +34,8 @@ const DELETED_MAX: u64 = 5_000;
 /// The rows that one request counts in a table.
 const COUNTED_MAX: u64 = 1_000_000;
 /// The columns that both the outbox and its log have.
-const COLUMNS: &str = "seq, id, topic, type, key, data, binary_data, headers, time, deliver_at";
+const COLUMNS: &str =
+    "seq, id, topic, type, key, data, binary_data, headers, time, deliver_at, committed_at";
 /// The time of the database, in microseconds since 1970.
 const NOW_US: &str = "(extract(epoch from now()) * 1e6)::bigint";
 
@@ -100,6 +102,44 @@ pub(super) struct Look {
     pub(super) has_rows: bool,
     /// The file of the sequence that numbers the rows. It changes when the sequence restarts.
     pub(super) sequence_file: u64,
+    /// The result of [`Database::erased_through`].
+    pub(super) erased_through: Option<LogIndex>,
+}
+
+/// A table with rows. In `tidings.outbox`, the number of a row stands for its position.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Table {
+    Outbox,
+    Log,
+}
+
+impl Table {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Outbox => "tidings.outbox",
+            Self::Log => "tidings.outbox_log",
+        }
+    }
+
+    const fn position_column(self) -> &'static str {
+        match self {
+            Self::Outbox => "seq",
+            Self::Log => "position",
+        }
+    }
+
+    /// Its rows with the columns of the log, for a `from` clause.
+    const fn as_log(self) -> &'static str {
+        match self {
+            Self::Outbox => {
+                "(select *, seq as position, null::text as refusal,
+                    coalesce(pg_column_size(data), pg_column_size(binary_data))::bigint
+                        + octet_length(concat(id, topic, type, key, headers)) as bytes
+                  from tidings.outbox) outbox"
+            }
+            Self::Log => self.name(),
+        }
+    }
 }
 
 /// A connection to the database of an outbox. It must be dropped after an error.
@@ -150,6 +190,10 @@ impl<'a> Database<'a> {
         )
     }
 
+    fn select_erased_through(&self) -> String {
+        format!("select erased_through from tidings.relay where erased_by = {}", self.cluster)
+    }
+
     /// A dump gets its primary keys after its rows, so a table without its key may still lack rows. And some
     /// migration tools leave out triggers.
     async fn check_tables(&self) -> Result<()> {
@@ -183,16 +227,21 @@ impl<'a> Database<'a> {
     /// The owner is checked each time, because a dump can replace the tables while the connection stays.
     pub(super) async fn look(&self, floor: u64, published: u64) -> Result<Look> {
         let sql = format!(
-            "select ({}), ({}), pg_relation_filenode(pg_get_serial_sequence('tidings.outbox', 'seq')::regclass)",
+            "select ({}), ({}), pg_relation_filenode(pg_get_serial_sequence('tidings.outbox', 'seq')::regclass), ({})",
             self.select_other_cluster(),
             count_waiting(floor, published, 1),
+            self.select_erased_through(),
         );
         let row = self.last_row(&sql).await?.ok_or(DatabaseError::NoRelayRow)?;
         if let Some(other) = row.get(0) {
             return Err(DatabaseError::OtherCluster(other.to_owned()));
         }
         let number = |idx: usize| row.get(idx).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
-        Ok(Look { has_rows: number(1) > 0, sequence_file: number(2) })
+        Ok(Look {
+            has_rows: number(1) > 0,
+            sequence_file: number(2),
+            erased_through: row.get(3).and_then(parse_index),
+        })
     }
 
     /// The committed rows that are not published, as far as they are counted.
@@ -293,7 +342,7 @@ impl<'a> Database<'a> {
 
     /// The first rows of the log that are not published.
     pub(super) async fn read(&self, published: u64) -> Result<Vec<Row>> {
-        self.read_where(&format!("position > {published}")).await
+        self.read_where(Table::Log, &format!("position > {published}")).await
     }
 
     /// The first rows of these topics after a position, and up to the position `through`.
@@ -305,13 +354,24 @@ impl<'a> Database<'a> {
     ) -> Result<Vec<Row>> {
         let topics: Vec<_> = topics.iter().copied().map(literal).collect();
         let topics = topics.join(", ");
-        self.read_where(&format!(
-            "position > {after} and position <= {through} and topic in ({topics})"
-        ))
+        self.read_where(
+            Table::Log,
+            &format!("position > {after} and position <= {through} and topic in ({topics})"),
+        )
         .await
     }
 
-    async fn read_where(&self, condition: &str) -> Result<Vec<Row>> {
+    /// The first rows of a table after a position, and up to the position `through`.
+    pub(super) async fn read_range(
+        &self,
+        table: Table,
+        after: u64,
+        through: u64,
+    ) -> Result<Vec<Row>> {
+        self.read_where(table, &format!("position > {after} and position <= {through}")).await
+    }
+
+    async fn read_where(&self, table: Table, condition: &str) -> Result<Vec<Row>> {
         // A database without an encoding can hold texts that it refuses to send as UTF-8.
         let encoding =
             "(select case getdatabaseencoding() when 'SQL_ASCII' then 'SQL_ASCII' else 'UTF8' end)";
@@ -320,13 +380,14 @@ impl<'a> Database<'a> {
             .map(|column| cut(&format!("convert_to({column}, {encoding})")))
             .join(", ");
         let binary_data = cut("binary_data");
+        let rows = table.as_log();
         let sql = format!(
             "select position, bytes, {texts}, {binary_data},
                 floor(extract(epoch from coalesce(deliver_at, time)) * 1000)::float8,
-                deliver_at is not null, refusal is not null
+                deliver_at is not null, refusal is not null, floor(extract(epoch from committed_at) * 1000)::float8
              from (
                 select *, sum(bytes) over (order by position) - bytes as bytes_before
-                from (select * from tidings.outbox_log where {condition} order by position limit {ROWS_MAX}) waiting
+                from (select * from {rows} where {condition} order by position limit {ROWS_MAX}) waiting
              ) summed
              where bytes_before < {BYTES_MAX} order by position"
         );
@@ -343,6 +404,42 @@ impl<'a> Database<'a> {
         let changed = rows.iter().filter(|row| row.refusal.is_some() || row.was_refused);
         let sql: String = changed.map(update).collect();
         if sql.is_empty() { Ok(()) } else { self.run(&sql).await.map(drop) }
+    }
+
+    /// The time of the database, in milliseconds since 1970.
+    pub(super) async fn now_ms(&self) -> Result<u64> {
+        self.number(&format!("select {NOW_US} / 1000")).await
+    }
+
+    /// The entry of this cluster up to which the rows of all erasures are deleted; `None` before its first sweep.
+    pub(super) async fn erased_through(&self) -> Result<Option<LogIndex>> {
+        Ok(self.run(&self.select_erased_through()).await?.as_deref().and_then(parse_index))
+    }
+
+    pub(super) async fn note_erased_through(&self, index: LogIndex) -> Result<()> {
+        let sql = format!(
+            "update tidings.relay set erased_by = {}, erased_through = {}",
+            self.cluster,
+            index.get()
+        );
+        self.run(&sql).await.map(drop)
+    }
+
+    /// The position of the last row of a table; 0 if it is empty.
+    pub(super) async fn last_position(&self, table: Table) -> Result<u64> {
+        let (name, column) = (table.name(), table.position_column());
+        self.number(&format!("select greatest(0, max({column})) from {name}")).await
+    }
+
+    /// Deletes rows that were read from this table.
+    pub(super) async fn delete(&self, table: Table, rows: &[Row]) -> Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let (name, column) = (table.name(), table.position_column());
+        let positions: Vec<_> = rows.iter().map(|row| row.position.to_string()).collect();
+        let sql = format!("delete from {name} where {column} in ({})", positions.join(", "));
+        self.run(&sql).await.map(drop)
     }
 
     /// Deletes some published rows whose retention has ended. Returns whether there may be more.
@@ -431,6 +528,10 @@ fn above(floor: u64) -> String {
     if floor == 0 { "true".to_owned() } else { format!("seq > {floor}") }
 }
 
+fn parse_index(text: &str) -> Option<LogIndex> {
+    text.parse().ok().map(LogIndex::new)
+}
+
 async fn in_time<T>(
     request: impl Future<Output = std::result::Result<T, tokio_postgres::Error>>,
 ) -> Result<T> {
@@ -452,6 +553,7 @@ fn columns(row: &tokio_postgres::Row) -> Result<Columns<'_>> {
         time_ms: row.try_get(9)?,
         is_scheduled: row.try_get(10)?,
         was_refused: row.try_get(11)?,
+        committed_ms: row.try_get::<_, f64>(12)? as u64,
     })
 }
 

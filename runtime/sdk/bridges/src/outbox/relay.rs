@@ -11,12 +11,14 @@ use tidings_types::effect::Refused;
 use tidings_types::event::EventTiming;
 use tidings_types::id::TopicId;
 use tidings_types::layout::headers;
+use tidings_types::offset::LogIndex;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::backoff::wall_ms;
 use crate::outbox::batch;
 use crate::outbox::database::Database;
+use crate::outbox::erased::Erased;
 use crate::outbox::failure::Failure;
 use crate::outbox::floor::Floor;
 use crate::outbox::progress::{Progress, RowQueue};
@@ -47,25 +49,44 @@ pub(super) struct Relay<'a> {
     database: Database<'a>,
     progress: Progress,
     floor: Floor,
+    /// As the database has noted it before the rows of this round were read. Only later erasures can cover them.
+    erased_through: Option<LogIndex>,
     /// An estimate of the rows that are not published.
     lag: u64,
     count_at: Instant,
     clean_at: Instant,
 }
 
+/// Connects to the database of an outbox in the name of this cluster.
+pub(super) async fn connect<'a>(
+    outbox: &'a Outbox,
+    node: &NodeHandle,
+) -> Result<Database<'a>, Failure> {
+    let ancestor =
+        node.read_state(|state| state.restored_from().map(|(cluster, _)| cluster.to_owned()));
+    let ancestor = ancestor.await.map_err(CommandError::from)?;
+    Ok(Database::connect(outbox, &node.cluster_id(), ancestor.as_deref()).await?)
+}
+
 impl<'a> Relay<'a> {
     pub(super) async fn start(outbox: &'a Outbox, node: &'a NodeHandle) -> Result<Self, Failure> {
-        let ancestor =
-            node.read_state(|state| state.restored_from().map(|(cluster, _)| cluster.to_owned()));
-        let ancestor = ancestor.await.map_err(CommandError::from)?;
-        let database = Database::connect(outbox, &node.cluster_id(), ancestor.as_deref()).await?;
+        let database = connect(outbox, node).await?;
         // In this order, the clean-up of another relay cannot look like a loss.
         let deleted_through = database.deleted_through().await?;
         let progress = Progress::decode(&node.source(&outbox.source).await?)?;
         info!(outbox = outbox.name, published = progress.published(), "the relay has connected");
         let (floor, now) = (Floor::new(), Instant::now());
-        let mut relay =
-            Self { outbox, node, database, progress, floor, lag: 0, count_at: now, clean_at: now };
+        let mut relay = Self {
+            outbox,
+            node,
+            database,
+            progress,
+            floor,
+            erased_through: None,
+            lag: 0,
+            count_at: now,
+            clean_at: now,
+        };
         relay.warn_of_parked_rows();
         if relay.progress.complete_through() < deleted_through {
             relay.skip_deleted(deleted_through).await?;
@@ -97,6 +118,7 @@ impl<'a> Relay<'a> {
     /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
     async fn round(&mut self) -> Result<usize, Failure> {
         let look = self.database.look(self.floor.seq(), self.progress.published()).await?;
+        self.erased_through = look.erased_through;
         self.floor.follow_sequence(look.sequence_file);
         self.floor.maintain(&self.database).await?;
         if !look.has_rows && self.progress.parked().next().is_none() {
@@ -175,9 +197,12 @@ impl<'a> Relay<'a> {
     ) -> Result<(), Failure> {
         let Outbox { name, source, status, .. } = self.outbox;
         self.wait_for_rate(rows.len()).await?;
+        // The check fills in keys. The erasures are read as late as possible, because a rate can delay rows for long.
+        let topics = batch::check(self.outbox, self.node, &mut rows).await?;
+        let erased = Erased::after(self.erased_through, self.node, &self.database).await?;
+        rows.retain(|row| !erased.covers(row));
         let mut batch = self.progress.next_batch();
-        let published = self.progress.published();
-        let cut_at = batch::fill(self.outbox, self.node, published, &mut batch, &mut rows).await?;
+        let cut_at = batch::fill(self.outbox, self.node, &topics, &mut batch, &mut rows).await?;
         let through = cut_at.unwrap_or(end);
         advance(&mut next, through);
         next.store_with(&mut batch, &self.progress);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tidings_cloudevents::Fields;
 use tidings_config::quantity::TIME_MS_MAX;
-use tidings_node::handle::sources::ErasedKeys;
 use tidings_types::event::{BadEvent, NewEvent};
 use tidings_types::layout::acks::cut_message;
 use tidings_types::layout::headers;
@@ -32,6 +31,7 @@ pub(super) struct Columns<'a> {
     pub(super) time_ms: f64,
     pub(super) is_scheduled: bool,
     pub(super) was_refused: bool,
+    pub(super) committed_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -45,12 +45,16 @@ pub(super) struct Row {
     /// The database notes an earlier refusal, whose report this cluster does not have.
     pub(super) was_refused: bool,
     pub(super) n_bytes: usize,
+    /// Milliseconds since 1970, by the clock of the database.
+    pub(super) committed_ms: u64,
 }
 
 impl Row {
     /// `source` is for an event whose headers name no source.
     pub(super) fn new(columns: &Columns<'_>, source: &str) -> Self {
-        let &Columns { position, n_bytes, time_ms, is_scheduled, was_refused, .. } = columns;
+        let &Columns {
+            position, n_bytes, time_ms, is_scheduled, was_refused, committed_ms, ..
+        } = columns;
         let [id, topic, kind, key] = [columns.id, columns.topic, columns.kind, columns.key]
             .map(|text| String::from_utf8_lossy(text).into_owned());
         let time_ms = (0.0..=TIME_MS_MAX as f64).contains(&time_ms).then_some(time_ms as u64);
@@ -72,7 +76,7 @@ impl Row {
         } else {
             fields.as_new(0).check().err().map(|error| error.to_string())
         };
-        Self { position, topic, fields, is_scheduled, refusal, was_refused, n_bytes }
+        Self { position, topic, fields, is_scheduled, refusal, was_refused, n_bytes, committed_ms }
     }
 
     pub(super) fn queue(&self) -> RowQueue {
@@ -81,16 +85,6 @@ impl Row {
 
     pub(super) fn event(&self) -> NewEvent<'_> {
         self.fields.as_new(0)
-    }
-
-    /// When a relay has collected the row, in milliseconds since 1970. Its position is that time in microseconds.
-    pub(super) const fn collected_ms(&self) -> u64 {
-        self.position / 1_000
-    }
-
-    /// Whether the row is older than an erasure of its key.
-    pub(super) fn is_erased(&self, erased: &ErasedKeys) -> bool {
-        erased.covers(&self.topic, self.fields.key.as_bytes(), self.collected_ms())
     }
 
     pub(super) fn headers(&self) -> Vec<(&str, &str)> {

@@ -16,6 +16,8 @@ create table if not exists tidings.outbox (
     time timestamptz not null default clock_timestamp(),
     -- If it is set, the event enters its topic at this time.
     deliver_at timestamptz,
+    -- The trigger sets it. An erasure of the key covers the row only if it is later than this time.
+    committed_at timestamptz not null default clock_timestamp(),
     constraint has_data_or_binary_data check (num_nonnulls(data, binary_data) = 1)
 );
 
@@ -25,9 +27,9 @@ create table if not exists tidings.outbox (
 create or replace function tidings.renumber() returns trigger
 language plpgsql security definer set search_path = '' set enable_seqscan = off as $$
 begin
-    update tidings.outbox set seq = default where ctid = new.ctid;
+    update tidings.outbox set seq = default, committed_at = default where ctid = new.ctid;
     if not found then -- The transaction has updated the row.
-        update tidings.outbox set seq = default where seq = new.seq;
+        update tidings.outbox set seq = default, committed_at = default where seq = new.seq;
     end if;
     return null;
 end $$;
@@ -45,7 +47,7 @@ end $$;
 create table if not exists tidings.outbox_log (
     position bigint primary key,
     bytes bigint not null,
-    -- Why the row has not become an event. The relay never deletes such a row.
+    -- Why the row has not become an event. The relay deletes such a row only if its key is erased.
     refusal text,
     like tidings.outbox
 );
@@ -59,7 +61,10 @@ create table if not exists tidings.relay (
     -- The cluster that publishes the rows, after the clusters from which it was restored. Other clusters are refused.
     clusters text[] not null default '{}',
     -- The highest position that the relay has deleted from the log.
-    deleted_through bigint not null default 0
+    deleted_through bigint not null default 0,
+    -- The tables have no rows that this cluster has erased, up to the erasure with this id.
+    erased_by text,
+    erased_through bigint
 );
 
 -- The transaction of a handler begins by inserting its event here, and does its work only if the row is new.
