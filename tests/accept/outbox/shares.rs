@@ -87,6 +87,19 @@ fn the_credential_of_an_outbox_limits_its_topics_and_its_end_stops_the_rows() {
     shop.assert_published(1..=900);
 }
 
+/// The first read uses up the rate for minutes, and its last row does not fit into the batch.
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_row_that_is_left_for_the_next_batch_counts_once_against_the_rate() {
+    let shop = Shop::with_settings("publish_as = 'team'");
+    shop.node.run("credential create team --publish t,large");
+    shop.node.run("credential limit team --publish-rate 1");
+    let large = "insert into tidings.outbox (topic, type, data)
+        select 'large', 'a.v1', to_json(repeat('x', n)) from unnest(array[400000, 900000]) n";
+    shop.sql(&(insert_all(1..=500) + large));
+    assert_eq!(wait_for_events(&shop.node, "large", 2).len(), 2);
+}
+
 mod slow {
     use super::*;
 

@@ -51,6 +51,8 @@ pub(super) struct Relay<'a> {
     floor: Floor,
     /// As the database has noted it before the rows of this round were read. Only later erasures can cover them.
     erased_through: Option<LogIndex>,
+    /// The rows that the rate has let through, but that no batch has stored. The next batch need not count them.
+    n_admitted: usize,
     /// An estimate of the rows that are not published.
     lag: u64,
     count_at: Instant,
@@ -83,6 +85,7 @@ impl<'a> Relay<'a> {
             progress,
             floor,
             erased_through: None,
+            n_admitted: 0,
             lag: 0,
             count_at: now,
             clean_at: now,
@@ -222,6 +225,7 @@ impl<'a> Relay<'a> {
         }
         status.repeated(n_duplicates);
         self.progress = next;
+        self.n_admitted = self.n_admitted.saturating_sub(rows.len());
         self.warn_of_parked_rows();
         self.set_lag(self.lag.saturating_sub(rows.len() as u64));
         let mut n_events = rows.len() as u64;
@@ -236,17 +240,20 @@ impl<'a> Relay<'a> {
         Ok(())
     }
 
-    /// Waits until the publish rate of the outbox's credential lets further rows through.
-    async fn wait_for_rate(&self, n_rows: usize) -> Result<(), Failure> {
-        let Some(credential) = &self.outbox.config.publish_as else { return Ok(()) };
-        loop {
-            match self.node.count_published(credential, n_rows).await {
+    /// Waits until the publish rate of the outbox's credential has let this number of rows through.
+    async fn wait_for_rate(&mut self, n_rows: usize) -> Result<(), Failure> {
+        let config = &self.outbox.config;
+        let Some(credential) = &config.publish_as else { return Ok(()) };
+        while self.n_admitted < n_rows {
+            match self.node.count_published(credential, n_rows - self.n_admitted).await {
+                Ok(()) => self.n_admitted = n_rows,
                 Err(CommandError::Refused(Refused::ShareExceeded(_))) => {
-                    sleep(self.outbox.config.poll_interval).await
+                    sleep(config.poll_interval).await
                 }
-                counted => return Ok(counted?),
+                Err(error) => return Err(error.into()),
             }
         }
+        Ok(())
     }
 
     fn warn_of_parked_rows(&self) {
