@@ -202,6 +202,7 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
     }
     let [revoked, replaced, narrowed, unchanged] = ["revoked", "rotated", "narrowed", "unchanged"]
         .map(|name| secret_of(&format!("create {name} --role admin")));
+    secret_of("create prolonged --role admin --expires-in 1d");
     old.command("backup").arg(&backups).text();
     old.run("erase --key ann");
     old.run("credential revoke revoked");
@@ -209,6 +210,7 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
     old.run("erase --key bob --topic t");
     let rotated = secret_of("rotate rotated --keep-old 0s");
     old.run("credential role narrowed viewer");
+    old.run("credential expire prolonged --in never");
     let intruder = secret_of("create intruder --role admin");
     let export = old.command("-o json backup export").arg(&exports).json();
     old.stop();
@@ -227,7 +229,12 @@ fn a_restore_keeps_later_erasures_and_revocations_in_force() {
     let misplaced = restore(&new.data).arg("--exports").arg(new.folder.path()).error();
     assert_contains(&misplaced, "has no export and no backup of cluster");
 
-    restore(&new.data).arg("--exports").arg(&exports).text();
+    let text = restore(&new.data).arg("--exports").arg(&exports).text();
+    for part in
+        ["the later secret: rotated (of 20", "with that expiry: prolonged (never).", "intruder may"]
+    {
+        assert_contains(&text, part);
+    }
     new.start(tidings("serve"));
     // The new cluster uses the log indexes of the erasures again.
     publish(&new, "ann");

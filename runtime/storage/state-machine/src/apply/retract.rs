@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
-use tidings_types::credential::Credential;
+use tidings_types::credential::{Credential, Expiry};
 use tidings_types::data_kind::DataKind;
 use tidings_types::effect::{Effect, Refused};
 use tidings_types::id::{GroupId, TopicId};
@@ -25,14 +24,16 @@ use crate::group::group_mut;
 use crate::retractions::Missed;
 use crate::state::StateMachine;
 
-/// The credentials that have lost something after a state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// The credentials that have changed after a state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations {
     pub revoked: Vec<CredentialName>,
-    /// Only their later secrets are valid.
-    pub rotated: Vec<CredentialName>,
+    /// Only their later secrets are valid. Each has the wall time of its last rotation, in milliseconds since 1970.
+    pub rotated: BTreeMap<CredentialName, u64>,
     /// They have lost permissions.
     pub narrowed: Vec<CredentialName>,
+    /// Their later expiry applies, whether it is earlier, later or lifted.
+    pub expiries: BTreeMap<CredentialName, Option<Expiry>>,
 }
 
 impl StateMachine {
@@ -45,7 +46,10 @@ impl StateMachine {
             if let Some(later) = missed.credentials.get(name) {
                 let permissions = old.permissions.intersection(&later.permissions);
                 if later.verifier != old.verifier {
-                    revocations.rotated.push(name.clone());
+                    revocations.rotated.insert(name.clone(), later.issued_ms);
+                }
+                if later.expiry != old.expiry {
+                    revocations.expiries.insert(name.clone(), later.expiry);
                 }
                 if permissions != old.permissions {
                     revocations.narrowed.push(name.clone());

@@ -30,10 +30,26 @@ pub(crate) fn to_json(retracted: &Retracted) -> Value {
     let erased: Map<_, _> =
         retracted.erased.iter().map(|(kind, &count)| (kind.to_string(), count.into())).collect();
     let unusable: Vec<_> = retracted.unusable.iter().map(ToString::to_string).collect();
+    let credentials = &retracted.credentials;
+    let rotated: Map<_, _> = credentials
+        .rotated
+        .iter()
+        .map(|(name, &at_ms)| (name.to_string(), json!(time_text(at_ms))))
+        .collect();
+    let expiries: Map<_, _> = credentials
+        .expiries
+        .iter()
+        .map(|(name, expiry)| (name.to_string(), json!(expiry.map(|it| time_text(it.at_ms)))))
+        .collect();
     json!({
         "erasures": retracted.n_erasures,
         "erased": erased,
-        "credentials": retracted.credentials,
+        "credentials": {
+            "revoked": credentials.revoked,
+            "rotated": rotated,
+            "narrowed": credentials.narrowed,
+            "expiries": expiries,
+        },
         "erasures_known_until": time_text(retracted.known_until.erasures_ms),
         "revocations_known_until": time_text(retracted.known_until.revocations_ms),
         "unusable": unusable,
@@ -52,15 +68,31 @@ pub(crate) fn describe(retracted: &Retracted) -> String {
         let erasures = count_noun(*n_erasures, "later erasure");
         lines.push(format!("Applied {erasures}, and removed: {removed}."));
     }
+    let revoked: Vec<_> = credentials.revoked.iter().map(ToString::to_string).collect();
+    let narrowed = credentials.narrowed.iter().map(ToString::to_string).collect();
+    let rotated = credentials
+        .rotated
+        .iter()
+        .map(|(name, &at_ms)| format!("{name} (of {})", time_text(at_ms)));
+    let expiries = credentials.expiries.iter().map(|(name, expiry)| match expiry {
+        Some(expiry) => format!("{name} ({})", time_text(expiry.at_ms)),
+        None => format!("{name} (never)"),
+    });
     for (what, names) in [
-        ("Revoked later, and left out", &credentials.revoked),
-        ("Rotated later, and restored with the later secret", &credentials.rotated),
-        ("Narrowed later, and restored with the narrower permissions", &credentials.narrowed),
+        ("Revoked later, and left out", revoked),
+        ("Narrowed later, and restored with the narrower permissions", narrowed),
+        ("Rotated later, and restored with the later secret", rotated.collect()),
+        ("Expiry changed later, and restored with that expiry", expiries.collect()),
     ] {
         if !names.is_empty() {
-            let names: Vec<_> = names.iter().map(ToString::to_string).collect();
             lines.push(format!("{what}: {}.", names.join(", ")));
         }
+    }
+    if !credentials.rotated.is_empty() || !credentials.expiries.is_empty() {
+        lines.push(
+            "If an intruder may have changed such a secret or expiry, revoke that credential."
+                .to_owned(),
+        );
     }
     let known = known_until_text(
         &time_text(known_until.erasures_ms),
