@@ -340,9 +340,9 @@ impl<'a> Database<'a> {
         self.number(&sql).await
     }
 
-    /// The first rows of the log that are not published.
-    pub(super) async fn read(&self, published: u64) -> Result<Vec<Row>> {
-        self.read_where(Table::Log, &format!("position > {published}")).await
+    /// The first rows of a table after a position.
+    pub(super) async fn read(&self, table: Table, after: u64) -> Result<Vec<Row>> {
+        self.read_where(table, &format!("position > {after}")).await
     }
 
     /// The first rows of these topics after a position, and up to the position `through`.
@@ -359,16 +359,6 @@ impl<'a> Database<'a> {
             &format!("position > {after} and position <= {through} and topic in ({topics})"),
         )
         .await
-    }
-
-    /// The first rows of a table after a position, and up to the position `through`.
-    pub(super) async fn read_range(
-        &self,
-        table: Table,
-        after: u64,
-        through: u64,
-    ) -> Result<Vec<Row>> {
-        self.read_where(table, &format!("position > {after} and position <= {through}")).await
     }
 
     async fn read_where(&self, table: Table, condition: &str) -> Result<Vec<Row>> {

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::backoff::wall_ms;
 use crate::outbox::batch;
-use crate::outbox::database::Database;
+use crate::outbox::database::{Database, Table};
 use crate::outbox::erased::Erased;
 use crate::outbox::failure::Failure;
 use crate::outbox::floor::Floor;
@@ -143,7 +143,7 @@ impl<'a> Relay<'a> {
     async fn publish_new(&mut self) -> Result<usize, Failure> {
         let published = self.progress.published();
         self.database.collect(self.floor.seq(), published).await?;
-        let mut rows = self.database.read(published).await?;
+        let mut rows = self.database.read(Table::Log, published).await?;
         let Some(end) = rows.last().map(|row| row.position) else { return Ok(0) };
         let (n_rows, mut next) = (rows.len(), self.progress.clone());
         for queue in rows.iter().map(Row::queue).collect::<BTreeSet<_>>() {

@@ -104,10 +104,10 @@ async fn sweep_table(
     let end = database.last_position(table).await?;
     let mut after = 0;
     let mut n_deleted = 0;
-    loop {
+    while after < end {
         let began = Instant::now();
-        let mut rows = database.read_range(table, after, end).await?;
-        let Some(last) = rows.last() else { return Ok(n_deleted) };
+        let mut rows = database.read(table, after).await?;
+        let Some(last) = rows.last() else { break };
         after = last.position;
         fill_in_keys(node, &mut rows).await?;
         rows.retain(|row| erased.covers(row));
@@ -115,6 +115,7 @@ async fn sweep_table(
         n_deleted += rows.len();
         sleep(PAUSE_FACTOR * began.elapsed()).await;
     }
+    Ok(n_deleted)
 }
 
 /// Gives the rows the keys that their schemas take from the payloads.
