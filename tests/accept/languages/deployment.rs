@@ -100,6 +100,11 @@ impl Deployment {
         Process::start(command, folder.join(format!("{name}.log")))
     }
 
+    /// The output of the processes with this name.
+    pub(super) fn log(&self, name: &str) -> String {
+        text_of(self.cluster.folder.join(format!("{name}.log")))
+    }
+
     fn program(&self) -> Command {
         let over_http = |path| (script(path), "TIDINGS_CLIENT__SERVER", "http://");
         let (mut command, variable, scheme) = match self.language {

@@ -205,7 +205,7 @@ class Entry(tidings.Event, topic="ledger", type="entry.v1", key="key", schema=Fa
 
 class Owner(BaseModel):
     name: str = ""
-    phone: str | None = None
+    phone: str | None = Field(default=None, exclude_if=lambda phone: phone is None)
 
 
 class Line(BaseModel):

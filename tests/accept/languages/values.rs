@@ -44,12 +44,11 @@ fn copies(it: &Deployment) -> Vec<Value> {
 }
 
 /// The ledger has the fields `cents`, `owner.name`, `owner.phone` and `lines[].text`, all with defaults. The phone is
-/// optional, and may be left out when the state is written.
+/// optional, and is left out if it has no value.
 pub(super) fn a_renamed_field_makes_its_key_wait(it: &Deployment) {
     let states = [
         ("total", r#"{"total":500,"owner":{"name":"","phone":"1"},"lines":[]}"#),
         ("surname", r#"{"cents":5,"owner":{"surname":"Lee","phone":"1"},"lines":[]}"#),
-        ("mobile", r#"{"cents":5,"owner":{"name":"","mobile":"1"},"lines":[]}"#),
         // This field is only new, but it is in a list.
         (
             "note",
@@ -78,12 +77,20 @@ pub(super) fn a_field_of_a_later_release_survives_a_rollback(it: &Deployment) {
     wait_until_event_is(it, "later-2", "settled");
     let expected = json!({"cents": 7, "owner": owner, "lines": [], "tier": ["gold", null]});
     assert_eq!(state_of(it, "later"), expected);
+}
 
-    // The optional phone may be absent, but a field without a value cannot be that phone under another name.
-    set_state(it, "sparse", r#"{"cents":5,"owner":{"name":"Ann","id":null},"lines":[]}"#);
+/// The phone is absent. A later release may have added `mobile`, or this release may have renamed it.
+pub(super) fn an_unknown_field_beside_an_absent_one_is_kept_with_a_warning(it: &Deployment) {
+    let owner = json!({"name": "Ann", "mobile": "1", "pager": null});
+    set_state(it, "sparse", &json!({"cents": 5, "owner": owner, "lines": []}).to_string());
     it.publish("ledger", [entry("sparse", "sparse", "add")]);
     wait_until_event_is(it, "sparse", "settled");
-    assert_eq!(state_of(it, "sparse")["owner"].get("id"), Some(&Value::Null));
+    assert_eq!(state_of(it, "sparse"), json!({"cents": 6, "owner": owner, "lines": []}));
+    let warns_of = |field: &str| {
+        it.log("blue").lines().any(|line| line.contains(field) && line.contains("does not know"))
+    };
+    wait_until(PATIENCE, || warns_of("mobile"));
+    assert!(!warns_of("pager"), "a field without a value needs no warning");
 }
 
 /// In each key, the second of three entries cannot be stored or decoded. The third must not overtake it.

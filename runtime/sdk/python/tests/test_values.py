@@ -187,27 +187,26 @@ def test_a_renamed_field_needs_an_alias_or_an_upgrade() -> None:
     class Aliased(BaseModel):
         cents: int = Field(default=0, validation_alias=AliasChoices("cents", "total"))
 
-    class Sparse(TypedDict):
-        cents: NotRequired[int]
-
     class Labelled(BaseModel):
         label: UUID = Field(default_factory=uuid4)
 
     for version in (1, 2):
         assert state_type_of(Aliased, version).decode(1, b'{"total":0}').cents == 0
         assert state_type_of(Aliased, version).decode(1, b'{"total":500}').cents == 500
-        for model in (Cached, Sparse, Labelled):
+        for model in (Cached, Labelled):
             with pytest.raises(tidings.UnreadableState, match=r"state\.total would be lost"):
                 state_type_of(model, version).decode(1, b'{"total":500}')
 
 
-def test_a_new_field_without_a_value_is_no_renamed_optional_field() -> None:
+def test_an_unknown_field_is_kept_beside_an_absent_optional_field() -> None:
     class Sparse(TypedDict):
         cents: NotRequired[int]
 
     state_type = state_type_of(Sparse, 1)
-    loaded = state_type.load(1, b'{"tier":null}')
-    assert state_type.encode_change({"cents": 1}, loaded) == b'{"cents":1,"tier":null}'
+    loaded = state_type.load(1, b'{"tier":2}')
+    assert state_type.encode_change({"cents": 1}, loaded) == b'{"cents":1,"tier":2}'
+    with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
+        state_type_of(Sparse, 2).decode(1, b'{"tier":2}')
     with pytest.raises(tidings.UnreadableState, match=r"state\.tier would be lost"):
         state_type_of(Cached, 1).decode(1, b'{"tier":null}')
 

@@ -114,12 +114,6 @@ pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     Ok(json)
 }
 
-/// As [`to_json`], with `null` for each field that `skip_serializing_if` leaves out.
-pub(crate) fn to_json_with_skipped(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
-    let nulls = Nulls { fills_skipped: true, ..Nulls::default() };
-    serde_json::to_vec(&Checked::new(value, &nulls)).map_err(EncodeError::new)
-}
-
 /// Compares the encoding of a value with the encoding of its decoded copy, because types need not implement
 /// `PartialEq`. Formats other than JSON always pass.
 pub(crate) fn check_unchanged(written: &[u8], read_back: &[u8]) -> Result<(), EncodeError> {

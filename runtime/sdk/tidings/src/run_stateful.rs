@@ -79,6 +79,9 @@ async fn handle<S: Stateful, E: Event>(
         Ok(loaded) => loaded,
         Err(error) => return unreadable(worker_context, &delivery, &error),
     };
+    for name in loaded.kept_fields() {
+        worker_context.warn_of_kept_field(name);
+    }
     let mut cx = new_cx(worker_context, events, delivery, Emitted::default());
     let running = worker_context.started(&cx.metadata.delivery, events);
     let call = worker_context.prepare_call(&cx.metadata, 1);

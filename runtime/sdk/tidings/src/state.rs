@@ -90,8 +90,8 @@ pub trait Stateful: Sized + Send + 'static {
 
     /// The version of [`Self::State`], which is stored with each state. Raise it when you rename, remove or
     /// convert a field. A new field with a default needs no new version: an older process writes it back as it was,
-    /// so you can roll back. If a stored state has an unknown field that may have been renamed, or that is in a list,
-    /// its key waits.
+    /// and logs a warning, so you can roll back. A key waits if its state has an unknown field while another field
+    /// gets its default, as after a rename, or if the unknown field is in a list.
     ///
     /// A process never handles an event whose key has a newer version. The event is retried, without using an
     /// attempt, until a newer process gets it.
@@ -207,6 +207,11 @@ impl<S: Stateful> Loaded<S> {
             }
         }
         Ok(Self { state, unchanged, unknown })
+    }
+
+    /// The names of the stored fields with a value that the handler cannot see, and that are written back.
+    pub(crate) fn kept_fields(&self) -> impl Iterator<Item = &str> {
+        self.unknown.names_with_values()
     }
 
     /// The JSON to store, or `None` if the handler has not changed the state. The error says why it cannot be stored.

@@ -1,6 +1,6 @@
 //! State that a worker keeps between events, and the results of failed attempts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -31,6 +31,8 @@ use tidings_admin::handler_journal::RunningHandler;
 
 /// The leader repeats a reaction at once, so the worker pauses if a system is unavailable.
 const REACTION_PAUSE: Duration = Duration::from_secs(1);
+/// A worker warns of at most this many unknown fields of states.
+const KEPT_FIELDS_MAX: usize = 256;
 
 /// State that a worker keeps beside the service's value.
 pub struct WorkerContext {
@@ -44,6 +46,8 @@ pub struct WorkerContext {
     hook: Option<HookFn>,
     /// Whether the plan has a handler for timers.
     pub(crate) handles_timers: bool,
+    /// The unknown fields of states of which this worker has warned.
+    kept_fields: BTreeSet<String>,
     #[cfg(feature = "postgres")]
     pub(crate) database: Option<Postgres>,
 }
@@ -58,6 +62,7 @@ impl WorkerContext {
             worker,
             hook,
             handles_timers,
+            kept_fields: BTreeSet::new(),
             #[cfg(feature = "postgres")]
             database: None,
         }
@@ -116,6 +121,19 @@ impl WorkerContext {
         let name: Arc<str> = name.into();
         self.topics.insert(topic, Arc::clone(&name));
         name
+    }
+
+    /// Warns once that a state has a field which its type does not read.
+    pub(crate) fn warn_of_kept_field(&mut self, name: &str) {
+        if self.kept_fields.len() < KEPT_FIELDS_MAX && self.kept_fields.insert(name.to_owned()) {
+            warn!(
+                group = self.context.group(),
+                field = name,
+                "a state has a field which this version does not know and keeps; that is expected \
+                 after a rollback; if the field was renamed, raise `Stateful::VERSION` and convert it \
+                 in `Stateful::upgrade`"
+            );
+        }
     }
 
     /// Result of a handler call, with its emitted events if it has succeeded.

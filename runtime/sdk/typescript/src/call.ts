@@ -11,12 +11,14 @@ import type { Loaded } from "./state.js";
 import type { Stragglers } from "./stragglers.js";
 import { monotonicMs } from "./time.js";
 import { inSpan, isTracing } from "./tracing.js";
+import type { Transport } from "./transport.js";
 
 export const RELEASE: Outcome = { outcome: "release" };
 
 export interface CallHost extends Host {
   readonly plan: Plan;
   readonly stragglers: Stragglers;
+  readonly transport: Transport;
 }
 
 /** A call with or without a transaction, as its run sees it. */
@@ -138,6 +140,7 @@ export class Call implements CallView {
     if (!codec || event.given_up) return delivery;
     try {
       this.#stateBefore = codec.load(stored);
+      warnOfKeptFields(this.host, this.#stateBefore);
       delivery.state = this.#stateBefore.state;
       return delivery;
     } catch (error) {
@@ -199,6 +202,15 @@ export class Call implements CallView {
   #outcomeOf(event: LeasedEvent, error: unknown, isToBlame: boolean): Outcome {
     if (this.transaction?.takesError(error)) return RELEASE;
     return outcomeOf(this.host, event, error, isToBlame);
+  }
+}
+
+function warnOfKeptFields({ group, transport }: CallHost, { unknown }: Loaded): void {
+  for (const { path, value } of unknown) {
+    if (value === null) continue;
+    transport.warn([
+      `a state of ${group} has the field ${path.at(-1)}, which this version does not know and keeps; that is expected after a rollback; if the field was renamed, raise \`version\` and convert it in \`upgrade\``,
+    ]);
   }
 }
 

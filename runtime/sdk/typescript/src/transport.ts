@@ -115,7 +115,7 @@ export class Transport {
     }
   }
 
-  /** Logs the warnings of a response, each text once. */
+  /** Logs warnings, such as those of a response, each text once. */
   warn(warnings: readonly string[] = []): void {
     for (const warning of warnings) {
       if (this.#warnings.has(warning)) continue;

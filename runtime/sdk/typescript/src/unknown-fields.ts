@@ -1,12 +1,13 @@
 // The fields of a stored state that its schema does not read, and that the next change would lose.
 //
-// Such a field has either been renamed, or a later release has added it. If the stored state also lacks a field of the
-// schema, it may have been renamed, and no handler must see the default in its place. Otherwise the field is written
-// back as it was, which lets an older release run beside a newer one, or after it. In a new event, it is refused.
+// Such a field has either been renamed, or a later release has added it. If a field of the schema has got its default,
+// that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
+// back as it was, which lets an older release run beside a newer one, or after it. An absent optional field is no sign
+// of a rename, so the caller logs a warning. In a new event, an unknown field is refused.
 
 import { DataError } from "./errors.js";
 import { type Json, type Path, at, copy, isRecord, put, stringify } from "./json.js";
-import { type Schema, decode, encodeOutput, tryValidate } from "./schema.js";
+import { type Schema, decode, encodeOutput } from "./schema.js";
 
 export interface UnknownField {
   readonly path: Path;
@@ -41,13 +42,8 @@ export function findUnknown(schema: Schema, stored: Json, known: Json): UnknownF
 export function findKeepable(schema: Schema, stored: Json, known: Json): UnknownField[] {
   const unknown = findUnknown(schema, stored, known);
   if (unknown.length === 0) return unknown;
-  const [defaulted] = fieldsNotIn(known, stored, []);
-  const absent = absentFields(schema, stored);
+  const [missing] = fieldsNotIn(known, stored, []);
   return unknown.filter(({ path, value }) => {
-    // An optional field is often absent, so it counts only in the object of an unknown field.
-    // A `null` has no value that it could have lost.
-    const optional = value === null ? undefined : absent.get(JSON.stringify(path.slice(0, -1)));
-    const missing = optional ?? defaulted;
     if (missing) {
       throw new DataError(
         `${textOf(path)} would be lost, and ${textOf(missing)} is missing; to rename a field, raise \`version\` and convert it in \`upgrade\`; after a rollback, deploy the later release again`,
@@ -99,33 +95,4 @@ function areRead(schema: Schema, stored: Json, paths: Path[]): boolean {
   } catch {
     return true;
   }
-}
-
-/**
- * A field that the schema looks for and does not find, by the path of its object. Standard Schema does not list the
- * fields of a schema, so this watches a validation.
- */
-function absentFields(schema: Schema, stored: Json): Map<string, Path> {
-  const absent = new Map<string, Path>();
-  const watch = (json: Json, path: Path): unknown => {
-    if (typeof json !== "object" || json === null) return json;
-    if (Array.isArray(json)) return json.map((item, index) => watch(item, [...path, index]));
-    const fields = Object.entries(json).map(([name, it]) => [name, watch(it, [...path, name])]);
-    const note = (target: object, name: string | symbol) => {
-      if (typeof name === "string" && !(name in target) && name !== "then")
-        absent.set(JSON.stringify(path), [...path, name]);
-    };
-    return new Proxy(Object.fromEntries(fields), {
-      get(target, name) {
-        note(target, name);
-        return Reflect.get(target, name);
-      },
-      has(target, name) {
-        note(target, name);
-        return Reflect.has(target, name);
-      },
-    });
-  };
-  tryValidate(schema, watch(stored, []));
-  return absent;
 }

@@ -167,19 +167,24 @@ const OPTIONAL_NOTES: Record<string, Schema> = {
 };
 
 for (const [library, state] of Object.entries(OPTIONAL_NOTES)) {
-  test(`${library} keeps a field of a later release, unless it may have been renamed`, () => {
+  test(`${library} keeps a field of a later release, also beside an absent optional field`, () => {
     const codec = new StateCodec({ state, initial: () => ({ n: 0 }) });
     const loaded = codec.load({ version: 1, value: { n: 1, note: "", tier: 2n ** 60n } });
     assert.equal(codec.encodeChange(loaded.state, loaded), undefined);
     assert.deepEqual(codec.encodeChange({ n: 2 }, loaded), { n: 2, tier: 2n ** 60n });
-    const sparse = codec.load({ version: 1, value: { n: 1, tier: null } });
-    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse), { n: 2, tier: null });
-    assert.throws(
-      () => codec.load({ version: 1, value: { n: 1, comment: "" } }),
-      /state\.comment would be lost, and state\.note is missing/,
-    );
+    const sparse = codec.load({ version: 1, value: { n: 1, tier: "gold" } });
+    assert.deepEqual(codec.encodeChange({ n: 2 }, sparse), { n: 2, tier: "gold" });
   });
 }
+
+test("an unknown field makes its key wait if another field has got its default", () => {
+  const state = z.object({ cents: z.int().default(0) });
+  const codec = new StateCodec({ state, initial: () => ({ cents: 0 }) });
+  assert.throws(
+    () => codec.load({ version: 1, value: { total: 500 } }),
+    /state\.total would be lost, and state\.cents is missing/,
+  );
+});
 
 test("an unknown field in a list makes its key wait, unless it is null", () => {
   const codec = new StateCodec({ state: z.array(z.object({ n: z.int() })), initial: () => [] });

@@ -16,6 +16,7 @@ from . import _django, _tracing
 from ._isolation import isolate
 from ._stragglers import Stragglers
 from ._threads import HandlerThreads
+from ._transport import warn_once
 from ._wire import TIMER_TYPE, Delivery, Outcome, OutcomeKind, StoredState
 from .cx import Batch, Cx, Item, Scope
 from .errors import Unavailable, UnreadableState
@@ -274,5 +275,12 @@ def _load_state(state_type: StateType, stored: StoredState | None, cx: Cx) -> Lo
         loaded = state_type.load(stored.version, bytes(stored.value))
     else:
         loaded = state_type.load_initial()
+    for path, value in (loaded.unknown or {}).items():
+        if value is not None:
+            warn_once(
+                f"a state of {cx.group} has the field {path[-1]}, which this version does not know "
+                "and keeps; that is expected after a rollback; "
+                "if the field was renamed, raise `version` and convert it in `upgrade`"
+            )
     cx._state = loaded.state
     return loaded

@@ -1,9 +1,9 @@
 """The fields of a stored state that its type does not read, and that the next change would lose.
 
-Such a field has either been renamed, or a later release has added it. If the stored state also
-lacks a field of the type, it may have been renamed, and no handler must see the default in its
-place. Otherwise the field is written back as it was, which lets an older release run beside a newer
-one, or after it.
+Such a field has either been renamed, or a later release has added it. If a field of the type has
+got its default, that may be the new name, and no handler must see the default in place of the
+value. Otherwise the field is written back as it was, which lets an older release run beside a newer
+one, or after it. An absent optional field is no sign of a rename, so the caller logs a warning.
 """
 
 from collections import defaultdict
@@ -35,19 +35,13 @@ def find_keepable(adapter: TypeAdapter[Any], stored: bytes, known: bytes) -> Unk
     unknown = find(adapter, stored, known)
     if not unknown:
         return unknown
-    old, new = from_json(stored), from_json(known)
-    defaulted = list(_fields_not_in(new, old))
-    field_sets = list(_field_sets(adapter.core_schema))
+    new = from_json(known)
+    defaulted = list(_fields_not_in(new, from_json(stored)))
     keepable = {}
     for path, value in unknown.items():
-        parent = path[:-1]
-        absent = _absent_field(field_sets, _at(new, parent), _at(old, parent))
-        if value is None:
-            # An optional field is `None` too, so it can have lost no value.
-            candidates = [field for field in defaulted if _at(new, field) is not None]
-        else:
-            candidates = [(*parent, absent)] if absent else defaulted
-        if missing := next(iter(candidates), None):
+        # If both fields are `None`, no value is missing.
+        candidates = (it for it in defaulted if value is not None or _at(new, it) is not None)
+        if missing := next(candidates, None):
             raise ValueError(
                 f"{text_of(path)} would be lost, and {text_of(missing)} is missing; "
                 "to rename a field, raise `version` and convert it in `upgrade`; "
@@ -109,25 +103,6 @@ def _are_read(adapter: TypeAdapter[Any], stored: bytes, paths: list[Path]) -> bo
         return _PROBE.encode() in adapter.dump_json(state, warnings=False)
     except Exception:
         return True
-
-
-def _field_sets(schema: object) -> Iterator[set[str]]:
-    """The names of the fields of each model and each `TypedDict` in a core schema."""
-    if isinstance(schema, dict):
-        if schema.get("type") in ("typed-dict", "model-fields"):
-            fields = schema["fields"].items()
-            written = (it for it in fields if not it[1].get("serialization_exclude"))
-            yield {field.get("serialization_alias") or name for name, field in written}
-        schema = list(schema.values())
-    if isinstance(schema, list):
-        for part in schema:
-            yield from _field_sets(part)
-
-
-def _absent_field(field_sets: list[set[str]], known: Any, stored: Any) -> str | None:
-    """A field that an object may have and lacks, such as a `NotRequired` one."""
-    fitting = [names for names in field_sets if known.keys() <= names]
-    return min(min(fitting, key=len, default=set[str]()) - stored.keys(), default=None)
 
 
 def _at(json: Any, path: Path) -> Any:

@@ -17,8 +17,6 @@ pub(super) struct Nulls {
     pub(super) count: Cell<usize>,
     /// The field of the last one.
     pub(super) field: Cell<&'static str>,
-    /// Whether a skipped field is written as `null`, which shows that the type has it.
-    pub(super) fills_skipped: bool,
 }
 
 /// A value, a serializer or one of its parts, at a place in the event.
@@ -246,13 +244,6 @@ macro_rules! check_fields {
                 value: &T,
             ) -> Result<(), S::Error> {
                 self.inner.serialize_field(field, &Place { field, ..self.place }.with(value))
-            }
-
-            fn skip_field(&mut self, field: Name) -> Result<(), S::Error> {
-                if self.place.nulls.fills_skipped {
-                    return self.inner.serialize_field(field, &());
-                }
-                Ok(())
             }
 
             fn end(self) -> Result<S::Ok, S::Error> {

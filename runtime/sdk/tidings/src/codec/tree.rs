@@ -202,11 +202,6 @@ impl Path {
     pub(crate) fn is_in_list(&self) -> bool {
         self.0.iter().any(|step| matches!(step, Step::Index(_)))
     }
-
-    /// Whether both fields belong to the same object.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
-        self.0.split_last().map(|it| it.1) == other.0.split_last().map(|it| it.1)
-    }
 }
 
 impl fmt::Display for Path {

@@ -1,16 +1,17 @@
 //! The fields of a stored state that its type does not read. serde ignores them, so the next change would lose them.
 //!
-//! Such a field has either been renamed, or a later release has added it. If the stored state also lacks a field of
-//! the type, it may have been renamed, and no handler must see the default in its place. Otherwise the field is
-//! written back as it was, which lets an older release run beside a newer one, or after it.
+//! Such a field has either been renamed, or a later release has added it. If a field of the type has got its default,
+//! that may be the new name, and no handler must see the default in place of the value. Otherwise the field is written
+//! back as it was, which lets an older release run beside a newer one, or after it. An absent optional field is no sign
+//! of a rename, so the worker logs a warning.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::to_json;
 use crate::codec::tree::{Path, Tree};
-use crate::codec::{EncodeError, to_json, to_json_with_skipped};
 
 /// A text that no state has.
 const PROBE: &str = "tidings probes this field";
@@ -47,10 +48,16 @@ impl UnknownFields {
         state: &T,
     ) -> Result<Self, String> {
         let mut unknown = Self::find(stored, state)?;
-        if unknown.is_empty() {
-            return Ok(unknown);
+        let Some(old) = unknown.first() else { return Ok(unknown) };
+        let known = Tree::parse(&to_json(state).map_err(|error| error.reason)?)?;
+        let defaulted = known.fields_not_in(&Tree::parse(stored)?);
+        if let Some(new) = defaulted.first() {
+            return Err(format!(
+                "the field {old} would be lost, and {new} is missing; to rename a field, raise \
+                 `Stateful::VERSION` and convert it in `Stateful::upgrade`; after a rollback, deploy \
+                 the later release again"
+            ));
         }
-        unknown.check_not_renamed(&Tree::parse(stored)?, state)?;
         // A handler may move, replace or remove the items of a list, so nothing shows which item had the field.
         unknown.0.retain(|(path, value)| !(path.is_in_list() && value.is_null()));
         match unknown.0.iter().find(|(path, _)| path.is_in_list()) {
@@ -61,25 +68,9 @@ impl UnknownFields {
         }
     }
 
-    fn check_not_renamed(&self, stored: &Tree, state: &impl Serialize) -> Result<(), String> {
-        let missing_in = |json: Result<Vec<u8>, EncodeError>| {
-            Tree::parse(&json.map_err(|error| error.reason)?).map(|it| it.fields_not_in(stored))
-        };
-        let defaulted = missing_in(to_json(state))?;
-        // A skipped field is often absent, so it counts only in the object of an unknown field.
-        let skipped = missing_in(to_json_with_skipped(state))?;
-        for (old, value) in &self.0 {
-            // A `null` has no value that a skipped field could have lost.
-            let optional = skipped.iter().find(|it| !value.is_null() && it.is_beside(old));
-            if let Some(new) = optional.or(defaulted.first()) {
-                return Err(format!(
-                    "the field {old} would be lost, and {new} is missing; to rename a field, raise \
-                     `Stateful::VERSION` and convert it in `Stateful::upgrade`; after a rollback, deploy \
-                     the later release again"
-                ));
-            }
-        }
-        Ok(())
+    /// The names of the fields that are not `null`.
+    pub(super) fn names_with_values(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, value)| !value.is_null()).map(|(path, _)| path.name())
     }
 
     pub(super) const fn is_empty(&self) -> bool {
