@@ -36,10 +36,9 @@ use crate::codec::{DecodeError, EncodeError};
 /// An event may take 1 MiB, and its key 1 KiB.
 ///
 /// A derived type is stored as JSON. Publishing and emitting refuse a value that JSON cannot carry,
-/// such as NaN: see [`Json::encode`](crate::codec::Json::encode). Debug builds and the feature
-/// `testkit` also refuse an event that its own type cannot decode, or decodes as another value. For example, serde writes a `u128`
-/// or a map with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it. In a release
-/// build, such an event becomes a dead letter.
+/// such as NaN: see [`Json::encode`](crate::codec::Json::encode). They also refuse an event that its
+/// own type cannot decode, or decodes as another value. For example, serde writes a `u128` or a map
+/// with integer keys inside a `#[serde(tag = "…")]` enum, but cannot read it.
 ///
 /// In a manual implementation, `decode` must read what `encode` wrote, and events whose order
 /// matters must have equal keys.

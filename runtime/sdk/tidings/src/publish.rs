@@ -441,24 +441,23 @@ pub(crate) struct EncodedEvent {
     key: String,
     headers: Vec<u8>,
     payload: Vec<u8>,
+    /// The encoding of the copy that was decoded from the payload.
+    read_back: Vec<u8>,
 }
 
 thread_local! {
-    static SPARE: Cell<EncodedEvent> = const { Cell::new(EncodedEvent { key: String::new(), headers: Vec::new(), payload: Vec::new() }) };
+    static SPARE: Cell<EncodedEvent> = const {
+        Cell::new(EncodedEvent {
+            key: String::new(),
+            headers: Vec::new(),
+            payload: Vec::new(),
+            read_back: Vec::new(),
+        })
+    };
 }
 
 /// Larger buffers are not kept for reuse.
 const SPARE_BYTES_MAX: usize = 64 * 1024;
-
-/// Whether each event is decoded once before it is published. That costs more than encoding it, and
-/// most failures are a property of the type, which any test finds.
-const IS_DECODING_CHECKED: bool = cfg!(any(debug_assertions, feature = "testkit"));
-
-fn check_read_back<E: Event>(payload: &[u8]) -> Result<(), EncodeError> {
-    let mut read_back = Vec::with_capacity(payload.len());
-    E::decode(payload).map_err(EncodeError::undecodable)?.encode(&mut read_back)?;
-    check_unchanged(payload, &read_back)
-}
 
 impl EncodedEvent {
     pub(crate) fn of<E: Event>(event: &E) -> Result<Self, PublishError> {
@@ -469,13 +468,20 @@ impl EncodedEvent {
         write!(encoded.key, "{}", event.key()).expect("writing to a String cannot fail");
         let refused = |source| PublishError::Encode { event_type: E::TYPE, source };
         event.encode(&mut encoded.payload).map_err(refused)?;
-        if IS_DECODING_CHECKED {
-            check_read_back::<E>(&encoded.payload).map_err(refused)?;
-        }
+        encoded.check_read_back::<E>().map_err(refused)?;
         let pairs = event.headers().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         encoded.headers =
             headers::encode(pairs).map_err(tidings_core::error::PublishError::from)?;
         Ok(encoded)
+    }
+
+    /// Refuses a payload that its type decodes as another value, or not at all. That can depend on the value, as with
+    /// a rare variant of an enum, so each event is checked.
+    fn check_read_back<E: Event>(&mut self) -> Result<(), EncodeError> {
+        let copy = E::decode(&self.payload).map_err(EncodeError::undecodable)?;
+        self.read_back.clear();
+        copy.encode(&mut self.read_back)?;
+        check_unchanged(&self.payload, &self.read_back)
     }
 
     pub(crate) fn event<'a, E: Event>(&'a self, id: &'a EventId, time_ms: u64) -> NewEvent<'a> {
