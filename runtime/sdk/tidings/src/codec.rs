@@ -109,7 +109,15 @@ fn wrong_field<T: DeserializeOwned>(payload: &[u8]) -> String {
 
 /// As [`Json::encode`], for a value that only another type decodes.
 pub(crate) fn to_json(value: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
-    let mut json = Vec::new();
+    to_json_with_capacity(value, 0)
+}
+
+/// As [`to_json`], if the size of the JSON can be guessed. The buffer then need not grow step by step.
+pub(crate) fn to_json_with_capacity(
+    value: &impl Serialize,
+    n_bytes: usize,
+) -> Result<Vec<u8>, EncodeError> {
+    let mut json = Vec::with_capacity(n_bytes);
     write(value, &mut json)?;
     Ok(json)
 }

@@ -19,7 +19,9 @@ use tidings_types::name::TIMER_TOPIC_PREFIX;
 use tidings_types::timer::{FiredTimer, TIMER_TYPE};
 
 use crate::codec::tree::is_reordering;
-use crate::codec::{DecodeError, EncodeError, Json, check_unchanged, to_json};
+use crate::codec::{
+    DecodeError, EncodeError, Json, check_unchanged, to_json, to_json_with_capacity,
+};
 use crate::event::Event;
 use crate::failure::Failure;
 use crate::state::unknown_fields::UnknownFields;
@@ -72,7 +74,7 @@ use crate::state::unknown_fields::UnknownFields;
 /// - **Size.** A state may take 256 KiB as JSON, and 1 MiB together with the events that one call emits.
 ///   Otherwise the event becomes a dead letter or [pauses its key](crate::plan::Plan::on_max_attempts), and the state
 ///   stays as it was. The same happens if the type decodes its own JSON as another value, or not at all. A field with
-///   `#[serde(skip)]` is no part of the state.
+///   `#[serde(skip)]` is no part of the state: each call finds its default.
 /// - **Timers.** See [`Cx::set_timer`](crate::cx::Cx::set_timer).
 /// - **Reading.** See [`Publisher::state`](crate::publish::Publisher::state) and
 ///   [`Publisher::ask_state`](crate::publish::Publisher::ask_state).
@@ -192,7 +194,7 @@ impl<S: Stateful> Loaded<S> {
     /// Decodes a stored state.
     pub(crate) fn of_stored(version: u32, stored: &[u8]) -> Result<Self, UnreadableState> {
         let state = decode::<S>(version, stored)?;
-        let mut unchanged = to_json(&state).ok();
+        let mut unchanged = to_json_with_capacity(&state, stored.len()).ok();
         let mut unknown = UnknownFields::default();
         // The two texts differ only if another version or an operator has written the state.
         if let Some(json) = unchanged.as_deref().filter(|json| !is_reordering(json, stored)) {
@@ -217,7 +219,7 @@ impl<S: Stateful> Loaded<S> {
     /// The JSON to store, or `None` if the handler has not changed the state. The error says why it cannot be stored.
     pub(crate) fn encode_change(self) -> Result<Option<Bytes>, String> {
         let refused = |EncodeError { reason }| format!("the new state cannot be encoded: {reason}");
-        let mut json = Vec::new();
+        let mut json = Vec::with_capacity(self.unchanged.as_ref().map_or(0, Vec::len));
         Json::encode(&self.state, &mut json).map_err(refused)?;
         if self.unchanged.as_ref() == Some(&json) {
             return Ok(None);
@@ -231,7 +233,8 @@ impl<S: Stateful> Loaded<S> {
         }
         let read_back: S::State = Json::decode(stored.as_ref().unwrap_or(&json))
             .map_err(|error| refused(EncodeError::undecodable(error)))?;
-        to_json(&read_back).and_then(|again| check_unchanged(&json, &again)).map_err(refused)?;
+        let again = to_json_with_capacity(&read_back, json.len()).map_err(refused)?;
+        check_unchanged(&json, &again).map_err(refused)?;
         Ok(Some(stored.unwrap_or(json).into()))
     }
 }
