@@ -201,6 +201,16 @@ const mirror = service("mirror")
       cx.emitRaw("copies", { type: "copied.v1", key, data: cx.payload });
   });
 
+const Estimate = event({
+  topic: "jobs",
+  type: "estimate.v1",
+  key: "key",
+  data: Keyed,
+  reply: z.number(),
+});
+
+jobs.on(Estimate, () => NaN);
+
 const Stubborn = event({ topic: "jobs", type: "stubborn.v1", key: "key", data: Keyed });
 
 jobs.on(

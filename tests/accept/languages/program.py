@@ -267,6 +267,15 @@ async def copy(event: tidings.AnyEvent, cx: Cx) -> None:
         cx.emit(tidings.RawEvent("copies", "copied.v1", event.payload, key))
 
 
+class Estimate(tidings.Request[float], topic="jobs", type="estimate.v1", key="key"):
+    key: str
+
+
+@jobs.on
+async def estimate(_: Estimate) -> float:
+    return float("nan")
+
+
 class Stubborn(tidings.Event, topic="jobs", type="stubborn.v1", key="key"):
     key: str
 

@@ -138,6 +138,7 @@ impl Service for Jobs {
         let plan = plan.propagate("tenant");
         let plan = plan.on(Self::job).retry(retry.attempts(3)).on_dead_letter(Self::given_up);
         let plan = plan.on(Self::errand).retry(retry.attempts(3));
+        let plan = plan.on(Self::estimate);
         let plan = plan.on(Self::stubborn).retry(retry.attempts(3)).timeout(100.millis());
         plan.on(Self::hurried).retry(retry.attempts(1)).timeout(100.millis())
     }
@@ -402,6 +403,19 @@ impl Mirror {
         for key in [String::from_utf8(cx.key().to_vec())?, "other".to_owned()] {
             cx.emit(Copied { key, payload: event.payload().to_vec() });
         }
+        Ok(())
+    }
+}
+
+#[derive(Event, Serialize, Deserialize)]
+#[event(topic = "jobs", type = "estimate.v1", key = key)]
+struct Estimate {
+    key: String,
+}
+
+impl Jobs {
+    async fn estimate(&mut self, _: Estimate, cx: &mut Cx) -> Handled {
+        cx.reply(f64::NAN);
         Ok(())
     }
 }

@@ -112,6 +112,17 @@ pub(super) fn an_unstorable_result_pauses_the_key_of_a_ledger(it: &Deployment) {
     }
 }
 
+/// The handler replies with NaN, which JSON cannot carry.
+pub(super) fn a_reply_is_encoded_only_if_a_caller_has_asked(it: &Deployment) {
+    it.handle("jobs", [event("estimate.v1", "unasked", "unasked")]);
+    assert_eq!(it.dead_letter("unasked"), None);
+
+    let request = event("estimate.v1", "asked", "asked");
+    it.post("/v1/topics/jobs/events?reply_from=jobs&wait_ms=50", &request);
+    wait_until_event_is(it, "asked", "dead");
+    assert_contains(it.dead_letter("asked").unwrap()["message"].as_str().unwrap(), "reply");
+}
+
 /// The first ack is refused by the node, and the second is too large to be sent to it.
 pub(super) fn a_fan_out_above_the_limit_is_a_dead_letter_at_once(it: &Deployment) {
     for (id, n_copies) in [("fan-out", 110), ("flood", 1_000)] {

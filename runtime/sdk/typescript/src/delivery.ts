@@ -122,7 +122,7 @@ export class Delivery implements StateCx<unknown>, HookCx, Item<unknown, unknown
 
   reply(value: unknown): void {
     const schema = this.#call.replySchema;
-    if (!schema || value === undefined) return;
+    if (!schema || value === undefined || !this.event.wants_reply) return;
     try {
       this.#openEffects().reply = encodeInput(schema, value, "reply");
     } catch (cause) {

@@ -159,7 +159,7 @@ suite("faults", { concurrency: true }, () => {
     node.intercept = ({ body }) =>
       body.outcomes?.some(({ reply }: { reply: number }) => reply === 13) &&
       problem(413, "too large");
-    node.grant(add("a", 1), add("a", 13), add("a", 1), add("b", 1));
+    node.grant(add("a", 1), add("a", 13, { wants_reply: true }), add("a", 1), add("b", 1));
     node.start(
       service("counter").onBatch(Add, (items) => items.forEach((item) => item.reply(item.data.by))),
     );

@@ -205,7 +205,7 @@ export class InboxCall implements Work {
     for (const [event, { emit = [], ...outcome }] of outcomes) {
       try {
         emitted.push(toRows(complete(emit, event, host.plan, host.now())));
-        if (outcome.reply !== undefined && event.wants_reply) {
+        if (outcome.reply !== undefined) {
           const reply = stringify(outcome.reply);
           checkSize("the reply", Buffer.byteLength(reply), REPLY_BYTES_MAX);
           replies.push({ ...this.#keyOf(event), reply });
