@@ -67,6 +67,10 @@ in_each_language!("acceptance", operations:
     the_kill_of_a_node_loses_nothing,
 );
 
+in_each_language!("acceptance", hosts:
+    a_service_goes_on_when_its_new_secret_comes_late,
+);
+
 in_each_language!("acceptance", read_models:
     a_process_takes_no_events_until_its_read_model_has_caught_up,
 );

@@ -32,6 +32,25 @@ pub(super) fn the_service_and_its_client_follow_a_rotated_secret(it: &Deployment
     }
 }
 
+/// The old secret ends before the file has the new one. Only Rust exits, and leaves the next try to a service manager.
+pub(super) fn a_service_goes_on_when_its_new_secret_comes_late(language: Language) {
+    let it = Deployment::on_one_node(language);
+    let [mut process] = it.start(["blue"]);
+    let rotated = it.post("/v1/credentials/cases/rotate", &json!({"keep_old_ms": 0}));
+    let secret = rotated["secret"].as_str().unwrap();
+    if language == Language::Rust {
+        assert!(!process.wait(PATIENCE).success());
+        it.write_secret(secret);
+        process = it.spawn("blue");
+    } else {
+        process.wait_until(PATIENCE, || it.log("blue").contains("has another secret"));
+        it.write_secret(secret);
+    }
+    it.handle("jobs", [job("late", "succeed")]);
+    assert_eq!(it.steps("late"), ["start 1", "end"]);
+    assert_eq!(process.ended(), None);
+}
+
 /// The handler exits with code 0 beside three healthy handlers. Only Python can keep its process alive.
 pub(super) fn an_exit_in_a_handler_is_charged_to_its_event(language: Language) {
     let it = Deployment::on_one_node(language);

@@ -114,7 +114,7 @@ export class Instance implements AsyncDisposable {
 
   /**
    * Resolves after {@link stop}. Rejects if the services have stopped by themselves: the cluster refuses
-   * their credential or their plan, or a failure has outlasted `escalateAfter`.
+   * their plan, or a failure has outlasted `escalateAfter`.
    */
   async whenStopped(): Promise<void> {
     await this.#stopped.promise;

@@ -7,7 +7,7 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { type TestContext, suite, test } from "node:test";
-import { Client, type Cx, Fatal, RequestError, service } from "tidings";
+import { Client, type Cx, Fatal, service } from "tidings";
 import manifest from "../package.json" with { type: "json" };
 import { ScriptedNode, add, problem } from "./scripted-node.mts";
 import { Add, Noted, until } from "./support.mts";
@@ -107,16 +107,19 @@ suite("faults", { concurrency: true }, () => {
     assert.ok(Number(ages[3]) > Number(ages[2]));
   });
 
-  test("an outage makes an instance unready, and a revoked credential stops it", async (t) => {
+  test("an outage or a refused secret makes an instance unready for a while", async (t) => {
     const node = await ScriptedNode.listen(t);
+    node.intercept = () => problem(401, "not yet valid");
     const instance = node.start(idle());
-    await instance.whenReady();
-    node.intercept = () => problem(503, "no leader");
-    await until(() => !instance.ready());
+    await until(() => node.requests.length > 1);
     node.intercept = () => false;
-    await until(() => instance.ready());
-    node.intercept = () => problem(401, "revoked");
-    await assert.rejects(instance.whenStopped(), RequestError);
+    await instance.whenReady();
+    for (const failure of [problem(503, "no leader"), problem(401, "rotated")]) {
+      node.intercept = () => failure;
+      await until(() => !instance.ready());
+      node.intercept = () => false;
+      await until(() => instance.ready());
+    }
   });
 
   test("a slow handler gives the rest of its run back, and a 410 cancels it", async (t) => {
