@@ -123,6 +123,8 @@ const accounts = service("accounts", {
       case "set_timers":
         cx.setTimer("bonus", "20ms");
         return cx.setTimer("fee", "1h");
+      case "remind":
+        return cx.setTimer("reminder", "20ms");
       case "cancel_fee":
         return cx.cancelTimer("fee");
       case "expire":
@@ -136,6 +138,7 @@ const accounts = service("accounts", {
   })
   .onTimer("bonus", (cx) => (cx.state.balance += 10))
   .onTimer("fee", (cx) => (cx.state.balance -= 1))
+  .onTimer("reminder", (cx) => cx.emit(Done, { key: cx.key, text: "reminder" }))
   .cron("interest", "0 2 * FEB MON#5", { zone: "Asia/Tokyo" }, (tick, cx) => {
     cx.state.balance += tick.name.length;
   });

@@ -164,6 +164,8 @@ async def change(event: Change, cx: Cx[Account]) -> None:
         case "set_timers":
             cx.set_timer("bonus", 0.02)
             cx.set_timer("fee", timedelta(hours=1))
+        case "remind":
+            cx.set_timer("reminder", 0.02)
         case "cancel_fee":
             cx.cancel_timer("fee")
         case "expire":
@@ -183,6 +185,11 @@ async def bonus(cx: Cx[Account]) -> None:
 @accounts.timer("fee")
 async def fee(cx: Cx[Account]) -> None:
     cx.state.balance -= 1
+
+
+@accounts.timer("reminder")
+async def remind(cx: Cx[Account]) -> None:
+    cx.emit(Done(key=cx.key, text="reminder"))
 
 
 @accounts.cron("0 2 * FEB MON#5", zone="Asia/Tokyo")

@@ -244,6 +244,7 @@ impl<const VERSION: u32> Accounts<VERSION> {
                 cx.set_timer("bonus", 20.millis());
                 cx.set_timer("fee", 1.hours());
             }
+            "remind" => cx.set_timer("reminder", 20.millis()),
             "cancel_fee" => cx.cancel_timer("fee"),
             "expire" => cx.expire_in(20.millis()),
             "delete" => cx.delete_state(),
@@ -255,8 +256,12 @@ impl<const VERSION: u32> Accounts<VERSION> {
         Ok(())
     }
 
-    async fn timer(&mut self, account: &mut Account, timer: Timer, _: &mut Cx) -> Handled {
-        account.balance += if timer.name() == "bonus" { 10 } else { -1 };
+    async fn timer(&mut self, account: &mut Account, timer: Timer, cx: &mut Cx) -> Handled {
+        match timer.name() {
+            "bonus" => account.balance += 10,
+            "fee" => account.balance -= 1,
+            _ => cx.emit(Done { key: timer.key().to_owned(), text: "reminder".to_owned() }),
+        }
         Ok(())
     }
 

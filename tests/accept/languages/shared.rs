@@ -40,6 +40,7 @@ const ONE_PROCESS: &[Case] = cases![
     requests::a_handler_cannot_ask,
     state::only_successes_change_the_state,
     state::timers_fire_unless_they_are_cancelled,
+    state::a_timer_passes_on_the_encoding_of_its_key,
     state::state_can_be_deleted_or_expire,
     state::a_repeated_request_gets_the_same_reply,
     state::a_request_that_times_out_is_still_handled,

@@ -42,6 +42,19 @@ pub(super) fn timers_fire_unless_they_are_cancelled(it: &Deployment) {
     assert_eq!(it.account("bob")["state"]["balance"], 10);
 }
 
+/// Only the first key was binary at Kafka. The handler of each timer emits an event with its key.
+pub(super) fn a_timer_passes_on_the_encoding_of_its_key(it: &Deployment) {
+    let encoding = json!(["kafka-key-encoding", "hex"]);
+    let mut binary = change("00ff", "remind");
+    binary["headers"] = json!([encoding]);
+    it.publish("accounts", [binary, change("cafe", "remind")]);
+    let has_encoding = |key: &str| {
+        let reminder = eventually(PATIENCE, || it.results(key).pop().ok_or("no timer has fired"));
+        items(&reminder["headers"]).contains(&encoding)
+    };
+    assert_eq!(["00ff", "cafe"].map(has_encoding), [true, false]);
+}
+
 /// Both processes declare the schedule, which is due once in 28 years. Its handler adds the length of its name.
 pub(super) fn processes_share_a_schedule_and_its_tick(it: &Deployment) {
     let schedules = it.cluster.list("schedule ls");

@@ -13,7 +13,7 @@ use uuid::{Builder, Uuid};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::event::{ID_BYTES, id_time_ms};
-use crate::layout::headers::{CAUSE, SOURCE};
+use crate::layout::headers::{CAUSE, HEX, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use crate::layout::records::Event;
 use crate::layout::row::RowTimer;
 use crate::timer::TIMER_TYPE;
@@ -59,11 +59,14 @@ impl DerivedIds {
         *count += 1;
         write(hash(of_type, &[&count.to_le_bytes()]), self.time_ms, buffer)
     }
+}
 
-    /// The [`RowTimer::token`] of the timers that the call sets.
-    pub const fn timer_token(&self) -> u64 {
-        self.seed as u64
-    }
+/// The [`RowTimer::token`] of the timers that `group` sets while it handles the event `cause` of `topic`.
+pub fn timer_token(group: &str, topic: &str, cause: &Event) -> u64 {
+    let token = DerivedIds::new(group, topic, cause).seed as u64;
+    // Beside `kafka-key`, the encoding describes that header, and not the key of the event.
+    let is_hex = cause.header(KEY_ENCODING) == Some(HEX) && cause.header(KAFKA_KEY).is_none();
+    if is_hex { token | RowTimer::HEX_KEY_BIT } else { token & !RowTimer::HEX_KEY_BIT }
 }
 
 /// Writes the id of the event of a key's timer into `buffer`. A timer that is set again by the same cause has
@@ -139,6 +142,22 @@ mod tests {
             NewEvent { id: "01a2b4e4-b6f9-7581-917b-16545c0c6905", headers: &headers, ..ORDER };
         assert_eq!(first(emitted), first(NewEvent { time_ms: 2, payload: b"2", ..emitted }));
         assert_eq!(id_time_ms(&first(emitted)), Some(0x01a2_b4e4_b6f9));
+    }
+
+    #[test]
+    fn a_timer_token_says_whether_the_key_is_hexadecimal() {
+        let is_hex = |id: &str, pairs: &[(&str, &str)]| {
+            let headers = headers::encode(pairs.iter().copied()).unwrap();
+            let cause = NewEvent { id, headers: &headers, ..ORDER };
+            let cause = only_event(single_event(TopicId::new(1), &cause)).unwrap();
+            timer_token("g", "in", &cause) & RowTimer::HEX_KEY_BIT != 0
+        };
+        for number in 0..20 {
+            let id = format!("order-{number}");
+            assert!(is_hex(&id, &[(KEY_ENCODING, HEX)]));
+            assert!(!is_hex(&id, &[]));
+            assert!(!is_hex(&id, &[(KEY_ENCODING, HEX), (KAFKA_KEY, "ff")]));
+        }
     }
 
     /// An inbox would drop one of two events with the same id.

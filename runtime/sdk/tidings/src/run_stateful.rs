@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
 use tidings_node::service::WorkerEvents;
 use tidings_node::service::row_edits::{row_of, take_fired, unreadable_state};
-use tidings_types::derived_id::DerivedIds;
+use tidings_types::derived_id::timer_token;
 use tidings_types::layout::records::emitted_bytes;
 use tidings_types::layout::row::Row;
 use tidings_types::limits::TRANSACTION_BYTES_MAX;
@@ -117,7 +117,7 @@ fn edit_timers(row: &mut Row, cx: &mut Cx, worker_context: &WorkerContext) -> Ha
         ));
     }
     let Metadata { topic, delivery } = &cx.metadata;
-    let token = || DerivedIds::new(cx.context.group(), topic, &delivery.event).timer_token();
+    let token = || timer_token(cx.context.group(), topic, &delivery.event);
     std::mem::take(&mut cx.edits).apply(row, token).map_err(Failure::unstorable)
 }
 

@@ -25,6 +25,12 @@ use crate::offset::{EventPosition, Offset};
 pub const CAUSE: &str = "causationid";
 /// Header with the group whose handler emitted the event. Named as in CloudEvents.
 pub const SOURCE: &str = "source";
+/// Header with the key of a record at Kafka, if that is not the key of its event.
+pub const KAFKA_KEY: &str = "kafka-key";
+/// Header that says how a binary key of Kafka has become text.
+pub const KEY_ENCODING: &str = "kafka-key-encoding";
+/// The only value of [`KEY_ENCODING`].
+pub const HEX: &str = "hex";
 
 /// Begins an origin. No name has this length, so a publisher cannot forge an origin.
 const ORIGIN_MARK: [u8; 2] = u16::MAX.to_le_bytes();

@@ -41,7 +41,7 @@ pub struct RowTimer {
     /// Wall time in milliseconds since 1970.
     pub due_ms: u64,
     /// A hash of the event whose handler has set it. It tells this timer from an earlier timer with the same name
-    /// and time, and gives its event an id.
+    /// and time, and gives its event an id. Its highest bit is [`RowTimer::HEX_KEY_BIT`].
     pub token: u64,
     /// [`RowTimer::EXPIRY`], or a name of the author.
     pub name: String,
@@ -149,6 +149,9 @@ impl Row {
 impl RowTimer {
     /// The name of the timer that deletes its row. Authors cannot choose it.
     pub const EXPIRY: &str = "";
+    /// In a token: the key is the hexadecimal text of a binary key of Kafka. The event of the timer then has the
+    /// header [`KEY_ENCODING`](super::headers::KEY_ENCODING), like the event whose handler has set it.
+    pub const HEX_KEY_BIT: u64 = 1 << 63;
 
     /// The key under which [`Table::Timers`](crate::store::Table::Timers) has this timer of a key, until the
     /// timer fires.

@@ -14,6 +14,7 @@ use tidings_types::event::{ID_BYTES, NewEvent};
 use tidings_types::id::{ProducerId, Sequence, TopicId};
 use tidings_types::key::key_hash;
 use tidings_types::layout::command::Command;
+use tidings_types::layout::headers::{self, HEX, KEY_ENCODING};
 use tidings_types::layout::records::RecordsBuilder;
 use tidings_types::layout::row::RowTimer;
 use tidings_types::limits::TIMER_STEP_BYTES;
@@ -139,8 +140,12 @@ impl Timers {
 fn push_event(records: &mut RecordsBuilder, timer: RowTimer, key: &Bytes) {
     let mut id = [0; ID_BYTES];
     let id = timer_id(&timer, key, &mut id);
+    let mut headers = Vec::new();
+    if timer.token & RowTimer::HEX_KEY_BIT != 0 {
+        headers::put(&mut headers, KEY_ENCODING, HEX);
+    }
     let (time_ms, fired) = (timer.due_ms, FiredTimer::new(timer, key));
     let payload = serde_json::to_vec(&fired).expect("a timer is plain data");
     let kind = fired.event_type();
-    records.push(&NewEvent { id, kind, key, time_ms, headers: &[], payload: &payload });
+    records.push(&NewEvent { id, kind, key, time_ms, headers: &headers, payload: &payload });
 }

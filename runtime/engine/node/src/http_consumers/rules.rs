@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tidings_core::worker_batches::{Delivery, DeliveryResult};
-use tidings_types::derived_id::DerivedIds;
+use tidings_types::derived_id::timer_token;
 use tidings_types::layout::acks::FailureClass;
 use tidings_types::layout::command::DeadReason;
 use tidings_types::layout::records::emitted_bytes;
@@ -129,7 +129,7 @@ impl Rules<'_> {
         edits.apply(&mut row, || {
             let topic = self.parts.publisher.topic_name(delivery.topic);
             let topic = topic.as_ref().map_or("", TopicName::shown);
-            DerivedIds::new(group.as_str(), topic, &delivery.event).timer_token()
+            timer_token(group.as_str(), topic, &delivery.event)
         })?;
         let n_bytes = row.n_bytes() + emitted_bytes(&emitted);
         if TRANSACTION_BYTES_MAX < n_bytes {

@@ -2,13 +2,13 @@
 
 use tidings_core::worker_batches::Delivery;
 use tidings_types::event::NewEvent;
-use tidings_types::layout::headers::{self, CAUSE, SOURCE};
+use tidings_types::layout::headers::{self, CAUSE, KAFKA_KEY, KEY_ENCODING, SOURCE};
 use tidings_types::rounds::{self, ROUNDS};
 
 /// Every emitted event inherits these: W3C Trace Context, and the CloudEvents extension "Correlation".
 const ALWAYS_PROPAGATED: [&str; 3] = ["traceparent", "tracestate", "correlationid"];
 /// These say which bytes the key has at Kafka, so an emitted event inherits them together with the key.
-const OF_KEY: [&str; 2] = ["kafka-key-encoding", "kafka-key"];
+const OF_KEY: [&str; 2] = [KEY_ENCODING, KAFKA_KEY];
 /// tidings sets these on emitted events, so authors can neither set nor propagate them.
 const RESERVED: [&str; 3] = [CAUSE, SOURCE, ROUNDS];
 /// An event with this delay repeats on purpose, like a timer, so its rounds are not counted.

@@ -10,12 +10,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use tidings_api::payload::TOMBSTONE;
 use tidings_cloudevents::{Binding, Header};
+use tidings_types::layout::headers::{HEX, KEY_ENCODING};
 
 use crate::message::Message;
 
-/// Says how the text of a key that is not text was made: `hex`.
-const KEY_ENCODING: &str = "kafka-key-encoding";
-const HEX: &str = "hex";
 /// The timestamp of the record, in milliseconds since 1970.
 const TIMESTAMP: &str = "kafka-timestamp";
 /// For each header that is not only text, the types of its values as JSON: `{"count":["base64"]}`.

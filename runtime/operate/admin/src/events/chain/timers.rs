@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tidings_api::{GroupDeliveryInfo, PendingTimerInfo, time_text};
 use tidings_node::handle::reader::StoredEvent;
-use tidings_types::derived_id::{DerivedIds, timer_id};
+use tidings_types::derived_id::{timer_id, timer_token};
 use tidings_types::event::ID_BYTES;
 use tidings_types::id::TopicId;
 use tidings_types::layout::records::Event;
@@ -94,6 +94,6 @@ impl Admin {
     }
 
     fn timer_token(&self, group: &str, topic: TopicId, event: &Event) -> u64 {
-        DerivedIds::new(group, &self.reader.topic_text(topic), event).timer_token()
+        timer_token(group, &self.reader.topic_text(topic), event)
     }
 }
