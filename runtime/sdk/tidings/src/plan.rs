@@ -300,7 +300,8 @@ impl<S> Plan<S> {
     }
 
     /// Timeout of each call of the preceding handler. Default: 30 s. When it expires, the call is
-    /// cancelled at an await point and the attempt has failed.
+    /// cancelled at an await point and the attempt has failed. Work that the handler has spawned, also
+    /// with `spawn_blocking`, goes on, and the retry can run beside it.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         self.set_option("timeout", |policy| policy.timeout = timeout)
