@@ -14,6 +14,7 @@
 //! | `hog` | its only handler blocks its thread for ever |
 //! | any other | nothing special |
 
+mod backlog;
 mod blame;
 mod deployment;
 mod handlers;
@@ -78,6 +79,10 @@ in_each_language!("acceptance", read_models:
 mod slow {
     in_each_language!("slow", hosts:
         an_exit_in_a_handler_is_charged_to_its_event,
+    );
+
+    in_each_language!("slow", backlog:
+        a_service_works_off_a_full_topic_to_which_it_emits,
     );
 
     in_each_language!("slow", requests:

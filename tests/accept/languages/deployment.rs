@@ -18,7 +18,7 @@ pub(super) const PATIENCE: Duration = secs(40);
 const N_KEYS: u64 = 5;
 
 const PERMISSIONS: &str = "--consume jobs=jobs --consume accounts=accounts --consume audit=orders.* \
-    --consume ledger=ledger --consume mirror=rows --publish copies \
+    --consume ledger=ledger --consume mirror=rows --publish copies --publish jobs \
     --consume newcomer=news --consume cache=prices --consume limited=calls --publish results --publish accounts";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -77,6 +77,7 @@ async function doJob(job: DataOf<typeof Job>, cx: Cx): Promise<void> {
   if (action === "wait" && cx.attempt <= 3) throw new RetryIn("150ms", "not yet");
   if (action === "emit" && cx.attempt === 1) throw new Error("once more");
   if (action === "leak") cx.emit(Leaked, { key });
+  if (action === "follow_up") cx.emit(Job, { key, action: "succeed" });
   if (action === "ask") await askInHandler(cx);
   if (action === "crash_later") void sleep(300).then(() => Promise.reject(new Error("forgotten")));
   if (action === "crash") process.kill(process.pid, "SIGKILL");

@@ -103,6 +103,8 @@ async def do_job(job: Job, cx: Cx) -> None:
             raise ConnectionError("once more")
         case "leak":
             cx.emit(Leaked(key=job.key))
+        case "follow_up":
+            cx.emit(Job(key=job.key, action="succeed"))
         case "ask":
             await ask_in_handler(cx)
         case "crash_later":

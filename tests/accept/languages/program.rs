@@ -159,6 +159,7 @@ impl Jobs {
             }
             "emit" if cx.attempt() == 1 => return Err(Failure::retryable("once more")),
             "leak" => cx.emit(Leaked { key }),
+            "follow_up" => cx.emit(Job { key, action: "succeed".to_owned() }),
             "ask" => ask_in_handler(cx).await?,
             "crash_later" => crash_later(),
             "crash" => kill_process(getpid(), Signal::KILL)?,
