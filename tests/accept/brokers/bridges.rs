@@ -128,6 +128,39 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     assert!(whole["data"]["grams"] == heavy);
 }
 
+/// The broker keeps the refused message, so the bridge may go on without its report.
+#[test]
+#[ignore = "broker"]
+fn a_full_topic_for_reports_does_not_stop_other_messages() {
+    let broker = Broker::any(Kind::chosen_with_log());
+    let place = new_place();
+    broker.fill(&place, 0);
+    let disk = SmallDisk::with_mib(200);
+    let mut node = Node::new();
+    node.data = disk.join("data");
+    let out = bridge("out", &broker.url, "write", &place, "unchecked");
+    node.serve(&(out + &bridge("in", &broker.url, "read", &place, "orders")));
+    let schema = node.folder.write("schema.json", r#"{"properties":{"grams":{"type":"integer"}}}"#);
+    node.run(&format!("schema put orders a.v1 {}", schema.display()));
+    node.run("topic create unchecked");
+    node.run("topic create bridge.in.refused");
+    disk.fill(50 << 20);
+    let large = format!(r#"{{"type":"large.v1","data":"{}"}}"#, noise(900_000));
+    let is_refused = |_: &u64| {
+        let error = node.post_events("bridge.in.refused", [&large]).err();
+        error.is_some_and(|error| format!("{error:?}").contains("T0135"))
+    };
+    (0..1_000).find(is_refused).unwrap();
+    // A purge of the log must not be enough to give the topic room.
+    disk.fill(45 << 20);
+
+    let event = |grams| json!({"key": "k", "data": {"grams": grams}});
+    node.publish_fields("unchecked", [json!(1), json!("heavy"), json!(3)].map(event));
+    node.bridge_becomes("in", json!({"refused": 1, "warnings": "Reports are missing"}));
+    let grams = || node.events("orders").iter().map(|it| it["data"]["grams"].clone()).collect();
+    becomes(PATIENCE, json!([1, 3]), grams);
+}
+
 #[test]
 #[ignore = "broker"]
 fn a_new_group_reads_the_messages_that_another_group_has_acknowledged() {

@@ -210,6 +210,9 @@ pub(crate) trait Reader: Sized + Send + 'static {
         has_failed: bool,
     ) -> impl Future<Output = Result<Self, BrokerError>> + Send;
 
+    /// Whether the broker keeps acknowledged messages. If not, the report about a refused message is its only copy.
+    fn keeps_messages(&self) -> bool;
+
     /// Waits for the next messages. It may return without any.
     fn read(
         &mut self,

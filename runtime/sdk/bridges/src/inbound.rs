@@ -8,6 +8,8 @@ pub(crate) mod failure;
 
 mod events;
 
+mod reports;
+
 mod appender;
 
 pub(crate) mod publishing;
@@ -93,7 +95,9 @@ async fn copy<R: Reader>(
     };
     let resume = appender.as_mut().map(Appender::resume);
     let mut reader = Box::pin(R::connect(bridge, resume, backoff.has_failed())).await?;
+    let keeps_messages = reader.keeps_messages();
     if let Some(appender) = &mut appender {
+        appender.broker_keeps_messages = keeps_messages;
         appender.append(&[], R::BINDING, None).await?;
     }
     info!(bridge = bridge.name, from = bridge.config.read, "bridge connected");
@@ -109,7 +113,7 @@ async fn copy<R: Reader>(
             Some(appender) => {
                 appender.append(&messages, R::BINDING, reader.extent().await?).await?
             }
-            None => publish::<R>((bridge, node), topic, &messages).await?,
+            None => publish::<R>((bridge, node), topic, &messages, keeps_messages).await?,
         }
         if !messages.is_empty() {
             reader.acknowledge(receipts).await?;

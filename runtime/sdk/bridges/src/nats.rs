@@ -175,6 +175,10 @@ impl Reader for NatsReader {
         opening.await.map_err(|error| stream_error(&stream, connection.incidents.explain(error)))
     }
 
+    fn keeps_messages(&self) -> bool {
+        self.stream.cached_info().config.retention == RetentionPolicy::Limits
+    }
+
     async fn read(&mut self) -> Result<Vec<(Message, Receipt)>, BrokerError> {
         let mut read = self.read_now().await.map_err(|error| self.explain(error))?;
         if let Some(topic) = &self.shared_topic {

@@ -276,6 +276,10 @@ impl Reader for RabbitReader {
         })
     }
 
+    fn keeps_messages(&self) -> bool {
+        false
+    }
+
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker has ended the subscription".to_owned());
         let deliveries = loop {

@@ -22,6 +22,7 @@ use crate::broker::{Bridge, Reader, Resume};
 use crate::exact_copy;
 use crate::inbound::events::{check_schemas, decoder, kept_payload};
 use crate::inbound::failure::Failure;
+use crate::inbound::reports;
 use crate::message::{Message, Received};
 use crate::refusal;
 use crate::shared_topic::SharedTopic;
@@ -40,6 +41,8 @@ pub(super) struct Appender<'a> {
     /// The number of commits so far, which is the position of the source in the log.
     n_commits: u64,
     uncommitted: Uncommitted,
+    /// See [`Reader::keeps_messages`]. It is known once the reader is connected.
+    pub(super) broker_keeps_messages: bool,
 }
 
 #[derive(Default)]
@@ -90,6 +93,7 @@ impl<'a> Appender<'a> {
                 erased,
                 n_commits,
                 uncommitted,
+                broker_keeps_messages: false,
             });
         }
     }
@@ -111,7 +115,10 @@ impl<'a> Appender<'a> {
         let is_rewound = !messages.iter().all(|message| self.bookmarks.check_history(message));
         extent.into_iter().for_each(|extent| self.bookmarks.check_deletions(extent, messages));
         for loss in self.bookmarks.take_losses() {
-            self.push_report(&self.bridge.config.read, &loss, &Fields::default()).await?;
+            // The status shows the loss too.
+            if reports::has_room(self.bridge, &self.node.publisher()).await? {
+                self.push_report(&self.bridge.config.read, &loss, &Fields::default()).await?;
+            }
             self.uncommitted.losses.push(loss);
         }
         if is_rewound {
@@ -197,6 +204,12 @@ impl<'a> Appender<'a> {
     async fn push_refused(&mut self, received: &Received, reason: &str) -> Result<(), Failure> {
         let Received { position, fields, .. } = received;
         warn!(bridge = self.bridge.name, position, reason, "message cannot become an event");
+        if self.broker_keeps_messages
+            && !reports::has_room(self.bridge, &self.node.publisher()).await?
+        {
+            self.uncommitted.n_refused += 1;
+            return Ok(());
+        }
         let topic = self.push_report(position, reason, fields).await?;
         self.uncommitted.n_refused += 1;
         let (mut id, time_ms) = ([0; ID_BYTES], self.node.wall_ms());

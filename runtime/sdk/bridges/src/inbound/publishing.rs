@@ -18,6 +18,7 @@ use crate::backoff::{Backoff, wall_ms};
 use crate::broker::{Bridge, Reader};
 use crate::inbound::events::{check_schemas, decoder, kept_payload};
 use crate::inbound::failure::{Failure, interrupted};
+use crate::inbound::reports;
 use crate::message::{Message, Received};
 use crate::refusal;
 
@@ -26,11 +27,12 @@ pub(super) async fn publish<R: Reader>(
     (bridge, node): (&Bridge, &NodeHandle),
     topic: TopicId,
     messages: &[Message],
+    broker_keeps_messages: bool,
 ) -> Result<(), Failure> {
     let Some(last) = messages.last() else { return Ok(()) };
     let mut events: Vec<_> = messages.iter().flat_map(decoder(bridge, R::BINDING)).collect();
     check_schemas(node, topic, events.iter_mut().collect()).await?;
-    let mut batch = Batch::default();
+    let mut batch = Batch { broker_keeps_messages, ..Batch::default() };
     for received in events {
         match received.check() {
             Ok(()) => batch.events.push(received),
@@ -63,6 +65,8 @@ struct Batch {
     refused: Vec<(String, Received)>,
     /// Whether the last refused message has its report, which a retry must not repeat.
     is_reported: bool,
+    /// See [`Reader::keeps_messages`].
+    broker_keeps_messages: bool,
     n_stored: usize,
     /// Offset of the last stored event.
     offset: Option<u64>,
@@ -100,11 +104,15 @@ impl Batch {
             }
         }
         while let Some((reason, received)) = self.refused.last() {
-            if !self.is_reported {
-                refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
-                self.is_reported = true;
+            if !self.broker_keeps_messages || reports::has_room(bridge, publisher).await? {
+                if !self.is_reported {
+                    refuse(bridge, publisher, &bridge.refused_topic(), reason, received).await?;
+                    self.is_reported = true;
+                }
+                keep_payload(publisher, &bridge.refused_topic(), received).await?;
+            } else if !self.is_reported {
+                note_refused(bridge, reason, received);
             }
-            keep_payload(publisher, &bridge.refused_topic(), received).await?;
             self.refused.pop();
             self.is_reported = false;
         }
@@ -139,9 +147,14 @@ pub(crate) async fn refuse(
     let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
     let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload, fields);
     publisher.publish_all(topic, &[event], &[]).await?;
-    bridge.status.refused();
-    warn!(bridge = bridge.name, position, reason, "message cannot become an event");
+    note_refused(bridge, reason, received);
     Ok(())
+}
+
+fn note_refused(bridge: &Bridge, reason: &str, received: &Received) {
+    bridge.status.refused();
+    let position = &received.position;
+    warn!(bridge = bridge.name, position, reason, "message cannot become an event");
 }
 
 async fn keep_payload(

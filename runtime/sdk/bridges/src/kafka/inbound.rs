@@ -83,6 +83,10 @@ impl Reader for KafkaReader {
         Ok(Self { batches, stored, is_cell, read_ahead_max: Duration::MAX })
     }
 
+    fn keeps_messages(&self) -> bool {
+        true
+    }
+
     async fn read(&mut self) -> Result<Vec<(Message, EventPosition)>, BrokerError> {
         let with_receipt = |message: Message| {
             let at = message.at;

@@ -1,0 +1,29 @@
+//! Keeps a full topic for reports from stopping the good messages of a bridge.
+
+use tidings_node::error::CommandError;
+use tidings_node::handle::publish::RawPublisher;
+
+use crate::broker::Bridge;
+
+/// Whether the topic for the reports of a bridge takes events. If it is full or cannot be created, operators are told
+/// that a report is missing, so the caller must then go on without it.
+pub(super) async fn has_room(
+    bridge: &Bridge,
+    publisher: &RawPublisher,
+) -> Result<bool, CommandError> {
+    let name = bridge.refused_topic();
+    let refused = match publisher.topic(&name).await {
+        Ok(topic) => match publisher.check_room(topic, false) {
+            Ok(()) => return Ok(true),
+            Err(refused) => refused,
+        },
+        Err(CommandError::Refused(refused)) => refused,
+        Err(error) => return Err(error),
+    };
+    let warning = format!(
+        "Reports are missing from the topic {name}: {refused}. The log lines have the position of each refused \
+         message, which stays at the broker until its retention ends."
+    );
+    bridge.status.set_warning("reports", Some(warning));
+    Ok(false)
+}
