@@ -1,20 +1,22 @@
-//! A handler must not see a read model that is still replaying a topic at the broker.
+//! A handler must not see a read model that is behind its topic at the broker.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use tidings::node::Running;
 use tidings::prelude::*;
 use tidings_bridges::Bridges;
 use tidings_config::config::Config;
-use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 
 use crate::brokers::server::{Broker, Kind, new_place};
 
 const LAST_PRICE: u32 = 20;
 const N_ORDERS: u32 = 32;
+const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Event, Serialize, Deserialize, Clone, Debug)]
 #[event(topic = "prices", type = "price.changed.v1", key = product)]
@@ -29,9 +31,12 @@ struct OrderPlaced {
     order: u32,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Prices {
     cents: Arc<AtomicU32>,
+    is_stuck: Arc<AtomicBool>,
+    /// The first attempts that have failed because the service was stuck.
+    n_failed: Arc<AtomicU32>,
 }
 
 impl Service for Prices {
@@ -43,11 +48,27 @@ impl Service for Prices {
 }
 
 impl Prices {
-    async fn changed(&mut self, price: PriceChanged, _: &mut Cx) -> Handled {
+    async fn changed(&mut self, price: PriceChanged, cx: &mut Cx) -> Handled {
+        if self.is_stuck.load(Ordering::Relaxed) {
+            self.n_failed.fetch_add(u32::from(cx.attempt() == 1), Ordering::Relaxed);
+            return Err(Failure::retryable_in(200.millis(), "the exchange rates are missing"));
+        }
         // The replay is slow, so an order that does not wait overtakes it.
         sleep(Duration::from_millis(50)).await;
         self.cents.store(price.cents, Ordering::Relaxed);
         Ok(())
+    }
+
+    fn set_stuck(&self, is_stuck: bool) {
+        self.is_stuck.store(is_stuck, Ordering::Relaxed);
+    }
+
+    async fn wait_for_failures(&self, n_failed: u32) {
+        let began = Instant::now();
+        while self.n_failed.load(Ordering::Relaxed) < n_failed {
+            assert!(began.elapsed() < LIMIT, "the read model gets no price");
+            sleep(Duration::from_millis(20)).await;
+        }
     }
 }
 
@@ -72,43 +93,135 @@ impl Carts {
     }
 }
 
-/// All prices have one key, so three of their four partitions are empty.
+/// The streams of a test. All prices have one key, so three of their four partitions are empty.
+struct Market {
+    broker: Broker,
+    prices_stream: String,
+    orders_stream: String,
+}
+
+impl Market {
+    fn new(broker: Broker) -> Self {
+        Self { broker, prices_stream: new_place(), orders_stream: new_place() }
+    }
+
+    fn config(&self) -> Config {
+        let mut config = Config::default();
+        config.http.port = 0;
+        config.broker.url.clone_from(&self.broker.url);
+        config.broker.partitions = 4;
+        config.broker.topics.insert("prices".to_owned(), self.prices_stream.clone());
+        config.broker.topics.insert("orders".to_owned(), self.orders_stream.clone());
+        config
+    }
+
+    /// Publishes all prices and orders through a process that has no services.
+    async fn fill(&self) {
+        let dir = TempDir::new().unwrap();
+        let mut config = self.config();
+        config.node.data_dir = dir.path().to_owned();
+        let running = Node::with(config).bridges().unwrap().start().await.unwrap();
+        for cents in 1..=LAST_PRICE {
+            let price = PriceChanged { product: "tea".to_owned(), cents };
+            running.publisher().publish(&price).await.unwrap();
+        }
+        for order in 0..N_ORDERS {
+            running.publisher().publish(&OrderPlaced { order }).await.unwrap();
+        }
+        running.stop().await;
+    }
+}
+
+/// A process whose carts read the prices of its read model.
+struct Shop {
+    running: Running,
+    charges: UnboundedReceiver<u32>,
+    _dir: TempDir,
+}
+
+impl Shop {
+    async fn start(mut config: Config, prices: &Prices) -> Self {
+        let dir = TempDir::new().unwrap();
+        config.node.data_dir = dir.path().to_owned();
+        let (charged, charges) = unbounded_channel();
+        let carts = Carts { cents: Arc::clone(&prices.cents), charged };
+        let prices = prices.clone();
+        let node =
+            Node::with(config).service(move || carts.clone()).service(move || prices.clone());
+        Self { running: node.bridges().unwrap().start().await.unwrap(), charges, _dir: dir }
+    }
+
+    async fn assert_charges(&mut self, n_orders: u32, cents: u32) {
+        for _ in 0..n_orders {
+            assert_eq!(timeout(LIMIT, self.charges.recv()).await.unwrap(), Some(cents));
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "broker"]
 async fn orders_wait_for_the_replay_of_prices_at_nats() {
-    let broker = Broker::any(Kind::Nats);
-    let (prices_stream, orders_stream) = (new_place(), new_place());
-    let node = |dir: &TempDir| {
-        let mut config = Config::default();
-        config.http.port = 0;
-        config.node.data_dir = dir.path().to_owned();
-        config.broker.url = broker.url.clone();
-        config.broker.partitions = 4;
-        config.broker.topics.insert("prices".to_owned(), prices_stream.clone());
-        config.broker.topics.insert("orders".to_owned(), orders_stream.clone());
-        Node::with(config)
-    };
+    let market = Market::new(Broker::any(Kind::Nats));
+    market.fill().await;
+    let mut shop = Shop::start(market.config(), &Prices::default()).await;
+    shop.assert_charges(N_ORDERS, LAST_PRICE).await;
+    shop.running.stop().await;
+}
 
-    let first_dir = TempDir::new().unwrap();
-    let first = node(&first_dir).bridges().unwrap().start().await.unwrap();
-    for cents in 1..=LAST_PRICE {
-        let price = PriceChanged { product: "tea".to_owned(), cents };
-        first.publisher().publish(&price).await.unwrap();
-    }
-    for order in 0..N_ORDERS {
-        first.publisher().publish(&OrderPlaced { order }).await.unwrap();
-    }
-    first.stop().await;
+/// The log of a new cell is empty when its read model starts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
+async fn orders_wait_for_the_prices_that_the_broker_holds_for_a_cell() {
+    let market = Market::new(Broker::any(Kind::chosen_with_log()));
+    market.fill().await;
+    let mut config = market.config();
+    config.broker.cell = "1/1".to_owned();
+    let mut shop = Shop::start(config, &Prices::default()).await;
+    shop.assert_charges(N_ORDERS, LAST_PRICE).await;
+    shop.running.stop().await;
+}
 
-    let (charged, mut charges) = unbounded_channel();
-    let prices = Prices { cents: Arc::default() };
-    let carts = Carts { cents: Arc::clone(&prices.cents), charged };
-    let second_dir = TempDir::new().unwrap();
-    let shop = node(&second_dir).service(move || carts.clone()).service(move || prices.clone());
-    let second = shop.bridges().unwrap().start().await.unwrap();
-    for _ in 0..N_ORDERS {
-        let charge = timeout(Duration::from_secs(60), charges.recv()).await.unwrap();
-        assert_eq!(charge, Some(LAST_PRICE));
-    }
-    second.stop().await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
+async fn a_process_that_waits_for_its_read_model_leaves_all_orders_to_another_process() {
+    let market = Market::new(Broker::any(Kind::Nats));
+    market.fill().await;
+    let stuck = Prices::default();
+    stuck.set_stuck(true);
+    let waiting = Shop::start(market.config(), &stuck).await;
+    stuck.wait_for_failures(1).await;
+
+    let mut other = Shop::start(market.config(), &Prices::default()).await;
+    other.assert_charges(N_ORDERS, LAST_PRICE).await;
+    waiting.running.stop().await;
+    other.running.stop().await;
+}
+
+/// The orders of this process are in its log, so they do not need the broker.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "broker"]
+async fn orders_wait_after_the_read_model_has_lost_its_connection() {
+    let mut market = Market::new(Broker::own(Kind::Nats, ""));
+    market.fill().await;
+    let mut config = market.config();
+    config.broker.topics.remove("orders");
+    let prices = Prices::default();
+    let mut shop = Shop::start(config, &prices).await;
+    shop.running.publisher().publish(&OrderPlaced { order: 0 }).await.unwrap();
+    shop.assert_charges(1, LAST_PRICE).await;
+
+    prices.set_stuck(true);
+    let price = PriceChanged { product: "tea".to_owned(), cents: LAST_PRICE + 1 };
+    shop.running.publisher().publish(&price).await.unwrap();
+    prices.wait_for_failures(1).await;
+    market.broker.crash();
+    // A reader may not notice an outage that is shorter than the timeout of its requests.
+    sleep(Duration::from_secs(7)).await;
+    market.broker.start();
+    // The read model has connected again, and has got a new copy of the price.
+    prices.wait_for_failures(2).await;
+    shop.running.publisher().publish(&OrderPlaced { order: 1 }).await.unwrap();
+    prices.set_stuck(false);
+    shop.assert_charges(1, LAST_PRICE + 1).await;
+    shop.running.stop().await;
 }

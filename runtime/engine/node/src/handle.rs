@@ -20,6 +20,7 @@ pub mod keyed_state;
 mod liveness;
 pub mod progress;
 pub mod publish;
+mod read_models;
 pub mod reader;
 pub mod reports;
 mod schemas;

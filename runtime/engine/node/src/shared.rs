@@ -38,9 +38,9 @@ use tidings_core::producer::OpenBatches;
 use tidings_link::{Body, Carrier};
 use tidings_log::{Disk, Identity, Reader};
 use tidings_store::Store;
-use tidings_types::cell::CellSettings;
+use tidings_types::cell::{CellSettings, READER_PREFIX};
 use tidings_types::id::{NodeId, TopicId};
-use tidings_types::name::{CredentialName, GroupName, GroupOwner};
+use tidings_types::name::{CredentialName, GroupName, GroupOwner, TopicName};
 use tidings_types::retention::Retention;
 use tidings_types::seam::Clock;
 use tokio::runtime::Handle;
@@ -264,6 +264,14 @@ impl Shared {
                 .cloned()
                 .collect()
         })
+    }
+
+    /// The shared topics of a cell whose readers have not caught up with the broker. Only the leader reads, so on
+    /// another node these are all shared topics.
+    pub(crate) fn topics_behind_broker(&self) -> Vec<TopicName> {
+        let behind = self.bridges.iter().filter(|(_, status)| !status.has_caught_up());
+        let topics = behind.filter_map(|(group, _)| group.as_str().strip_prefix(READER_PREFIX));
+        topics.filter_map(|topic| TopicName::new(topic).ok()).collect()
     }
 
     pub(crate) fn lock_halted(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {

@@ -59,6 +59,15 @@ impl Admin {
         let intake = if node.is_draining { "draining" } else { "accepts work" };
         let n_started = node.services.values().filter(|it| it.state != "starting").count();
         let n_services = node.services.len();
+        // A rolling deploy must not stop the old processes before this one can take their partitions.
+        let services = match &node.unbuilt_read_model {
+            Some(group) => check("services", false, &format!("{group} is building its read model")),
+            None => check(
+                "services",
+                n_started == n_services,
+                &format!("{n_started} of {n_services} running"),
+            ),
+        };
         let handlers = match &node.blocked_threads {
             Some(BlockedThreads { duration, handlers }) => {
                 &format!("all threads blocked for {} s by {handlers}", duration.as_secs())
@@ -69,11 +78,7 @@ impl Admin {
             check("leader", node.leader != Leader::Unknown, leader),
             check("disk_space", node.log.space == DiskSpace::Available, space_text(node.log.space)),
             check("not_draining", !node.is_draining, intake),
-            check(
-                "services",
-                n_started == n_services,
-                &format!("{n_started} of {n_services} running"),
-            ),
+            services,
             check("handlers", node.blocked_threads.is_none(), handlers),
         ];
         checks.into_iter().chain(node.bridges.into_iter().map(bridge_check)).collect()

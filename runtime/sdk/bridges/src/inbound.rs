@@ -32,9 +32,8 @@ use crate::inbound::publishing::publish;
 use crate::turns::take_turn;
 
 /// The task that copies messages.
-pub(crate) fn spec<R: Reader>(bridge: Bridge) -> ServiceSpec {
+pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
     let (group, status) = (bridge.group(), Arc::clone(&bridge.status));
-    let bridge = Arc::new(bridge);
     let run: NewTask = Arc::new(move |env: &ServiceEnv| {
         let (bridge, node) = (Arc::clone(&bridge), env.handle.clone());
         Box::pin(async move {

@@ -28,6 +28,8 @@ mod buffer;
 
 mod changes;
 
+mod backlog;
+
 mod partitions;
 
 mod writer;

@@ -238,6 +238,6 @@ fn bridge_service<R: broker::Reader, W: broker::Writer>(
     if bridge.config.read.is_empty() {
         outbound::spec::<W>(bridge.into())
     } else {
-        inbound::spec::<R>(bridge)
+        inbound::spec::<R>(bridge.into())
     }
 }

@@ -1311,6 +1311,7 @@ impl Model {
         GroupView {
             id,
             name: snapshot.name,
+            epoch: snapshot.epoch,
             members: snapshot.members,
             subscriptions: snapshot.subscriptions.iter().map(subscription).collect(),
             filters: snapshot.filters,

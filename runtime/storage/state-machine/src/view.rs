@@ -13,7 +13,7 @@ use tidings_types::id::{GroupId, Incarnation, InstanceNonce, NodeId, TopicId};
 use tidings_types::layout::acks::{AckRange, NextAttempt};
 use tidings_types::layout::dead_letter::DeadLetterTotals;
 use tidings_types::name::{CredentialName, GroupName, ScheduleName, TopicName, groups_named};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{GroupEpoch, Offset};
 use tidings_types::retention::TopicRetention;
 use tidings_types::schema::{TopicReader, TopicTypes};
 
@@ -47,6 +47,7 @@ pub struct TopicView {
 pub struct GroupView {
     pub id: GroupId,
     pub name: GroupName,
+    pub epoch: GroupEpoch,
     pub members: Vec<(NodeId, Incarnation)>,
     pub subscriptions: Vec<SubscriptionView>,
     /// The events that some version of the group's service handles.
@@ -421,6 +422,7 @@ impl StateMachine {
         GroupView {
             id,
             name: group.name.clone(),
+            epoch: group.epoch,
             members: group.members.iter().map(|(&node, &start)| (node, start)).collect(),
             subscriptions: subscriptions.collect(),
             filters: EventFilters::clone(&group.filters),

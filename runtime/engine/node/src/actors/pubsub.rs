@@ -30,6 +30,7 @@ use tidings_log::damage_marker::mark;
 use tidings_log::{Persisted, WriteJob};
 use tidings_replica::{Damage, DiskTask, StepTime, Written};
 use tidings_types::id::{GroupId, WorkerId};
+use tidings_types::offset::GroupEpoch;
 use tracing::error;
 
 use crate::actors::abort_on_panic::AbortOnPanic;
@@ -80,6 +81,8 @@ pub(crate) struct State {
     is_deliver_queued: bool,
     /// What the group member was told last.
     are_read_models_behind: bool,
+    /// The epoch of the last batch of each group that has workers here.
+    epochs: BTreeMap<GroupId, GroupEpoch>,
 }
 
 impl State {
@@ -130,6 +133,7 @@ impl Actor for PubSubActor {
             timer: Timer::default(),
             is_deliver_queued: false,
             are_read_models_behind: false,
+            epochs: BTreeMap::new(),
         };
         self.compare_clocks(self.shared.clock.now(), &mut state);
         Ok(state)
@@ -328,6 +332,11 @@ impl PubSubActor {
                     state.inboxes.insert((group, worker), inbox);
                 }
                 Output::Deliver { group, worker, batch, deliveries } => {
+                    if let Some(first) = deliveries.first()
+                        && state.epochs.insert(group, first.epoch) != Some(first.epoch)
+                    {
+                        self.note_epoch(myself, group, first.epoch);
+                    }
                     if let Some(inbox) = state.inboxes.get(&(group, worker)) {
                         inbox.post(batch, deliveries);
                     }
@@ -360,6 +369,17 @@ impl PubSubActor {
             }
         }
         state.outputs = outputs;
+    }
+
+    /// Lets the read model of a group fall behind before it gets the first events after a seek.
+    fn note_epoch(&self, myself: &ActorRef<ToPubSub>, group: GroupId, epoch: GroupEpoch) {
+        let Some(name) = self.shared.groups.name(group) else { return };
+        let read_models = &self.shared.read_models;
+        read_models.note_epoch(&name, epoch, self.shared.clock.now());
+        if read_models.behind_since(&name).is_some() {
+            // The next message puts the other services on hold. This fails only if the actor is stopping.
+            let _ = myself.cast(ToPubSub::Input(Input::Wake));
+        }
     }
 
     fn write(&self, job: WriteJob, myself: &ActorRef<ToPubSub>, state: &mut State) {

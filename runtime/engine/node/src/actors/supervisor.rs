@@ -230,9 +230,7 @@ impl SupervisorActor {
         }
         let n_workers = self.spec.workers;
         info!(group = %state.name, n_workers, "service started");
-        // A bridge runs no code of the author.
-        if let Some(group) = group.filter(|_| !self.spec.is_broadcast && self.spec.bridge.is_none())
-        {
+        if let Some(group) = group.filter(|_| self.spec.uses_read_models()) {
             let input = member::Input::UsesReadModels { group };
             notify(&self.context.pubsub, ToPubSub::Input(Input::Member(input)));
         }

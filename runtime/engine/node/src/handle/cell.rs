@@ -5,10 +5,12 @@ use std::sync::atomic::Ordering;
 use tidings_types::cell::{CellSettings, ForeignKey, partition_key};
 use tidings_types::effect::Refused;
 use tidings_types::layout::command::Command;
+use tidings_types::name::TopicName;
 use tokio::time::sleep;
 
 use crate::error::{CallError, CommandError};
 use crate::handle::{NodeHandle, RETRY_INTERVAL};
+use crate::messages::peer_message::{PeerReply, PeerRequest};
 use crate::shared::service_failure::ServiceFailure;
 
 impl NodeHandle {
@@ -32,6 +34,18 @@ impl NodeHandle {
     pub async fn learn_cell(&self) -> Result<(), CommandError> {
         let is_new = self.shared.is_instance() && !self.shared.has_view.load(Ordering::Acquire);
         if is_new { self.refresh_view().await } else { Ok(()) }
+    }
+
+    /// The shared topics whose backlog the leader has yet to read from the broker. `None` if no leader answers.
+    pub(crate) async fn topics_behind_broker(&self) -> Option<Vec<TopicName>> {
+        let own = self.shared.topics_behind_broker();
+        if own.is_empty() || self.is_leader() {
+            return Some(own);
+        }
+        match self.ask_leader(PeerRequest::TopicsBehindBroker).await.ok()? {
+            PeerReply::Part { part, .. } => serde_json::from_slice(&part).ok(),
+            PeerReply::CommitIndex(_) => None,
+        }
     }
 
     /// Records the cell of this node in the log. The process ends if the log has another cell, which a node that is

@@ -85,6 +85,9 @@ pub struct NodeReport {
 
     /// The services, by group.
     pub services: BTreeMap<String, ServiceSummary>,
+    /// A read model that has not caught up since the start, if a broker stores topics of this node. Until then, the
+    /// node leaves the partitions of its other services to other processes.
+    pub unbuilt_read_model: Option<GroupName>,
     /// Set if the threads of the services have run nothing for [`SERVICES_SILENT_MAX`].
     pub blocked_threads: Option<BlockedThreads>,
     /// The bridges, by group.
@@ -166,6 +169,10 @@ impl Reports {
             exceeded_shares: shared.shares.refusals(|name| shared.credentials.get(name).is_some()),
             span_export_error: crate::telemetry::spans::export_error(),
             services: services(shared, &blockage, scope),
+            unbuilt_read_model: shared
+                .read_models
+                .first_unbuilt()
+                .filter(|_| shared.store.is_some()),
             blocked_threads: (SERVICES_SILENT_MAX <= blockage.silent).then(|| BlockedThreads {
                 duration: blockage.silent,
                 handlers: blockage.culprits(),

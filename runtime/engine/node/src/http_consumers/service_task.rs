@@ -25,7 +25,7 @@ use crate::http_consumers::joining;
 use crate::http_consumers::lease_table::{LeaseTable, Membership};
 use crate::http_consumers::request::{Consumer, LeaseError, Request};
 use crate::lifecycle::hosted_instance::HostedInstance;
-use crate::messages::instance_question::TopicPosition;
+use crate::messages::instance_question::GroupPosition;
 use crate::monitors::catch_up;
 use crate::shared::read_models::CatchUpRound;
 use crate::shared::service_registry::{ServiceState, ServiceStatus};
@@ -179,10 +179,10 @@ struct Service<'a> {
     waits_until: Duration,
 }
 
-/// The positions of a read model at the start of a round. It has to reach the ends of these topics.
+/// The position of a read model at the start of a round. It has to reach the ends of these topics.
 struct Goal {
     round: CatchUpRound,
-    positions: Vec<TopicPosition>,
+    position: GroupPosition,
 }
 
 impl Service<'_> {
@@ -315,12 +315,12 @@ impl Service<'_> {
         let read_models = &instance.shared.read_models;
         let Some(round) = read_models.round(&consumer.group) else { return };
         // Without a leader, the question would hold up the requests of the client.
-        let asked = timeout(POSITIONS_TIMEOUT, catch_up::positions(node, &consumer.group));
-        let Ok(Some(positions)) = asked.await else { return };
+        let asked = timeout(POSITIONS_TIMEOUT, catch_up::position(node, &consumer.group));
+        let Ok(Some(position)) = asked.await else { return };
         self.goal.take_if(|goal| goal.round != round);
-        let goal = self.goal.get_or_insert_with(|| Goal { round, positions: positions.clone() });
-        if catch_up::has_reached(&positions, &goal.positions) {
-            read_models.end_round(&consumer.group, round);
+        let goal = self.goal.get_or_insert_with(|| Goal { round, position: position.clone() });
+        if position.has_reached(&goal.position) {
+            read_models.end_round(&consumer.group, round, position.epoch);
         }
     }
 }

@@ -5,13 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use tidings_state_machine::SubscriptionView;
+use tidings_state_machine::{StateMachine, SubscriptionView};
 use tidings_types::cell::CellSettings;
 use tidings_types::disk_share::DiskShares;
 use tidings_types::erasure::ERASED_TEXT;
 use tidings_types::id::{GroupId, NodeId, TopicId};
 use tidings_types::name::{GroupName, TopicName};
-use tidings_types::offset::Offset;
+use tidings_types::offset::{GroupEpoch, Offset};
 
 use crate::messages::service_summary::ServiceSummary;
 use crate::messages::waiters::Wait;
@@ -27,13 +27,47 @@ pub(crate) enum Question {
     View { topics: BTreeSet<TopicName>, groups: BTreeSet<GroupId> },
     /// The answer is the end of the wait, as soon as it has ended. After some seconds it is `null` instead.
     Wait(Wait),
-    /// The answer has a [`TopicPosition`] for each topic that this group of the instance reads.
-    /// It is `null` if the instance has no such group.
+    /// The answer is as in [`GroupPosition::find`]. It is also `null` if the instance may not join the group.
     Positions(GroupName),
     /// The answer has the ids and names of the groups among these whose handlers also run in another process.
     ServedElsewhere(BTreeSet<GroupName>),
     /// The answer is as in [`NodeHandle::read_key`](crate::handle::NodeHandle::read_key).
     Key(KeyQuery),
+}
+
+/// How far a group has come in all of its topics.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct GroupPosition {
+    /// A seek begins a new epoch, in which this position no longer counts.
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) topics: Vec<TopicPosition>,
+}
+
+impl GroupPosition {
+    /// `None` if the group does not exist, or if the end of one of its topics says nothing yet, because the cell is
+    /// still reading the backlog of that topic from the broker.
+    pub(crate) fn find(
+        state: &StateMachine,
+        group: &GroupName,
+        behind_broker: &[TopicName],
+    ) -> Option<Self> {
+        let group = state.group(group)?;
+        let topics: Vec<_> = group.subscriptions.iter().map(TopicPosition::from).collect();
+        let mut behind = behind_broker.iter().filter_map(|name| state.topic_id(name));
+        if behind.any(|topic| topics.iter().any(|position| position.topic == topic)) {
+            return None;
+        }
+        Some(Self { epoch: group.epoch, topics })
+    }
+
+    /// Whether the group has settled the events that its topics had at an earlier look. The topics of a pattern come
+    /// and go.
+    pub(crate) fn has_reached(&self, earlier: &Self) -> bool {
+        earlier.topics.iter().all(|goal| {
+            let position = self.topics.iter().find(|position| position.topic == goal.topic);
+            position.is_none_or(|position| position.floor >= goal.end)
+        })
+    }
 }
 
 /// How far a group has come in one topic.

@@ -89,6 +89,8 @@ pub(crate) enum PeerRequest {
     Instance(Bytes),
     /// An HTTP request that only the receiver can answer, in the layout of the gateway.
     HttpForPeer(Bytes),
+    /// The shared topics whose backlog the cell has yet to read from the broker. The reply is a list of names in JSON.
+    TopicsBehindBroker,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use tidings_types::name::GroupName;
 use tokio::time::{sleep, timeout};
 
 use crate::handle::NodeHandle;
-use crate::messages::instance_question::{Question, TopicPosition};
+use crate::messages::instance_question::{GroupPosition, Question};
 use crate::service::EventSource;
 use crate::shared::read_models::CatchUpRound;
 
@@ -37,14 +37,6 @@ pub(crate) async fn follow(
     }
 }
 
-/// Whether a group has settled the events that its topics had at an earlier look. The topics of a pattern come and go.
-pub(crate) fn has_reached(positions: &[TopicPosition], earlier: &[TopicPosition]) -> bool {
-    earlier.iter().all(|goal| {
-        let position = positions.iter().find(|position| position.topic == goal.topic);
-        position.is_none_or(|position| position.floor >= goal.end)
-    })
-}
-
 /// The log does not know the end of a topic at a broker. Also returns once the round no longer counts.
 async fn wait_for_source(
     process: &NodeHandle,
@@ -65,10 +57,10 @@ async fn catch_up(process: &NodeHandle, group: &GroupName, round: CatchUpRound) 
     let mut backoff = Backoff::new(POLL_MIN, POLL_MAX);
     let mut goal = None;
     while is_running(process) && read_models.round(group) == Some(round) {
-        if let Some(positions) = positions(process, group).await
-            && has_reached(&positions, goal.get_or_insert_with(|| positions.clone()))
+        if let Some(position) = position(process, group).await
+            && position.has_reached(goal.get_or_insert_with(|| position.clone()))
         {
-            read_models.end_round(group, round);
+            read_models.end_round(group, round, position.epoch);
             // The PubSub actor looks at the read models with its next message.
             process.commands.tell(Input::Wake);
             return;
@@ -77,18 +69,16 @@ async fn catch_up(process: &NodeHandle, group: &GroupName, round: CatchUpRound) 
     }
 }
 
-/// The positions of a group as the leader has them. `None` without a leader, or if the group is deleted.
-pub(crate) async fn positions(
-    process: &NodeHandle,
-    group: &GroupName,
-) -> Option<Vec<TopicPosition>> {
+/// The position of a group as the leader has it. `None` without a leader, and as in [`GroupPosition::find`].
+pub(crate) async fn position(process: &NodeHandle, group: &GroupName) -> Option<GroupPosition> {
     let name = group.clone();
     if process.shared.is_instance() {
         return process.ask(&Question::Positions(name)).await.ok()?;
     }
+    // This comes first, so that the state has the backlog of each topic that is not behind.
+    let behind_broker = process.topics_behind_broker().await?;
     process.catch_up().await.ok()?;
-    let found = process.read_state(move |state| state.group(&name)).await.ok()??;
-    Some(found.subscriptions.iter().map(TopicPosition::from).collect())
+    process.read_state(move |state| GroupPosition::find(state, &name, &behind_broker)).await.ok()?
 }
 
 fn is_running(process: &NodeHandle) -> bool {

@@ -135,6 +135,11 @@ impl ServiceSpec {
             || self.declaration.handled.as_ref().is_some_and(|it| !it.is_empty())
     }
 
+    /// Whether it takes no events while a read model of its process is behind. A bridge runs no code of the author.
+    pub const fn uses_read_models(&self) -> bool {
+        !self.is_broadcast && self.bridge.is_none()
+    }
+
     /// Whether it subscribes to topics, or is a bridge, which operators can pause like every group.
     /// Otherwise it only runs tasks.
     pub(crate) fn has_group(&self) -> bool {

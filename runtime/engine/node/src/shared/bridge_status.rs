@@ -51,6 +51,8 @@ struct Report {
     /// Successes do not end this failure: for example, the bridge can connect but cannot read, or only one of its
     /// partitions fails. It ends when it no longer recurs.
     is_recurring: bool,
+    /// See [`BridgeStatus::has_caught_up`].
+    has_caught_up: bool,
 }
 
 impl BridgeStatus {
@@ -73,6 +75,7 @@ impl BridgeStatus {
     pub fn stand_by(&self, wall_ms: u64) {
         let mut report = self.lock();
         (report.info.lag, report.has_succeeded, report.is_recurring) = (None, false, false);
+        report.has_caught_up = false;
         report.set_state("idle", wall_ms);
     }
 
@@ -86,8 +89,20 @@ impl BridgeStatus {
         report.is_recurring = has_recurred && (report.is_recurring || report.has_succeeded);
         (report.recurs_until_ms, report.has_succeeded) = (wall_ms + RECURRENCE_MS, false);
         report.info.lag = None;
+        report.has_caught_up = false;
         report.set_error(reason, wall_ms);
         report.set_state("failing", wall_ms);
+    }
+
+    /// Whether the reader of a cell has stored the messages that gathered at the broker before its turn, or during
+    /// its last failure. Read models wait for that.
+    pub fn has_caught_up(&self) -> bool {
+        self.lock().has_caught_up
+    }
+
+    /// Lets [`Self::has_caught_up`] return `true`, until the bridge fails or stands by.
+    pub fn set_caught_up(&self) {
+        self.lock().has_caught_up = true;
     }
 
     /// The broker has refused an event. The group of the bridge knows whether that event is still retried.

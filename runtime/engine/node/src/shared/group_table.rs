@@ -54,6 +54,10 @@ impl GroupTable {
         names.iter().find_map(|(&group, known)| (known == name).then_some(group))
     }
 
+    pub(crate) fn name(&self, group: GroupId) -> Option<GroupName> {
+        self.names.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
+    }
+
     /// The group's name, or its id if the name is unknown.
     pub(crate) fn name_of(&self, group: GroupId) -> String {
         let names = self.names.read().unwrap_or_else(PoisonError::into_inner);

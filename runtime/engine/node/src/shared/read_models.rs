@@ -1,14 +1,15 @@
 //! Which broadcast services of this process are behind. Meanwhile, its other services take no events.
 //!
 //! A read model is behind from its start, and again whenever it may have missed events: after a restart of its service,
-//! while none of its workers stays up, and after the process was removed from a group. It has caught up once its group
-//! has settled the events that its topics had after that.
+//! while none of its workers stays up, after a seek of its group, after the process was removed from a group, and after
+//! its source was interrupted. It has caught up once its group has settled the events that its topics had after that.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tidings_types::name::GroupName;
+use tidings_types::offset::GroupEpoch;
 use tokio::sync::watch;
 
 /// The read models of one process, by group.
@@ -32,6 +33,10 @@ struct ReadModel {
     is_joining: bool,
     /// None of its workers stays up.
     is_down: bool,
+    /// The newest known epoch of its group.
+    epoch: GroupEpoch,
+    /// It has caught up at least once since the process started.
+    is_built: bool,
 }
 
 impl ReadModel {
@@ -74,10 +79,29 @@ impl ReadModels {
         self.change(|models| models.values_mut().for_each(|model| model.fall_behind(now)));
     }
 
-    pub(crate) fn end_round(&self, group: &GroupName, round: CatchUpRound) {
+    /// The source of one read model was out of reach.
+    pub(crate) fn restart_round(&self, group: &GroupName, now: Duration) {
+        self.change_one(group, |model| model.fall_behind(now));
+    }
+
+    /// A group gets events of this epoch. If its read model has caught up in an earlier epoch, a seek may have moved it
+    /// back. A process without a replica learns of a seek in no other way.
+    pub(crate) fn note_epoch(&self, group: &GroupName, epoch: GroupEpoch, now: Duration) {
+        self.change_one(group, |model| {
+            if epoch > model.epoch {
+                model.epoch = epoch;
+                model.fall_behind(now);
+            }
+        });
+    }
+
+    /// A read model has caught up in this epoch of its group.
+    pub(crate) fn end_round(&self, group: &GroupName, round: CatchUpRound, epoch: GroupEpoch) {
         self.change_one(group, |model| {
             if model.current_round() == Some(round) {
                 model.behind_since = None;
+                model.epoch = epoch;
+                model.is_built = true;
             }
         });
     }
@@ -110,6 +134,17 @@ impl ReadModels {
     pub(crate) fn first_behind(&self) -> Option<GroupName> {
         let models = self.models.borrow();
         models.iter().find(|(_, model)| model.behind_since.is_some()).map(|(name, _)| name.clone())
+    }
+
+    /// The earliest of the times since which the read models are behind.
+    pub(crate) fn any_behind_since(&self) -> Option<Duration> {
+        self.models.borrow().values().filter_map(|model| model.behind_since).min()
+    }
+
+    /// A read model that has never caught up.
+    pub(crate) fn first_unbuilt(&self) -> Option<GroupName> {
+        let models = self.models.borrow();
+        models.iter().find(|(_, model)| !model.is_built).map(|(name, _)| name.clone())
     }
 
     pub(crate) fn is_any_behind(&self) -> bool {

@@ -19,9 +19,9 @@ use super::buffer::{Batch, Buffer};
 use super::changes::{Change, Changes};
 use super::inbound::KafkaReader;
 use super::member::{Member, log_refused, spawn};
-use super::{REQUEST_TIMEOUT, Reports, create_topic, unreachable};
+use super::{REQUEST_TIMEOUT, Reports, backlog, create_topic, unreachable};
 use crate::backoff::wall_ms;
-use crate::broker::BrokerError;
+use crate::broker::{Bridge, BrokerError};
 use crate::topics::feed::{Copier, Feed, Rebalancing};
 use crate::topics::hand_over::HandOver;
 use crate::topics::partitions::OPEN_EVENTS_MAX;
@@ -74,6 +74,10 @@ impl Rebalancing for KafkaReader {
         ended
             .await
             .unwrap_or_else(|_| Err(BrokerError::Unreachable("the thread has panicked".to_owned())))
+    }
+
+    async fn wait_for_backlog(bridge: &Bridge, consumer: &str) -> Result<(), BrokerError> {
+        backlog::wait(bridge, consumer).await
     }
 }
 
@@ -199,6 +203,7 @@ impl<'a> Poller<'a> {
             }
             Change::Revoked { partitions, is_lost: true } => {
                 numbers(&partitions).for_each(|partition| self.feed.partitions().lose(partition));
+                self.feed.note_interruption();
                 self.leaving = None;
                 log_refused(self.member.client.incremental_unassign(&partitions));
             }

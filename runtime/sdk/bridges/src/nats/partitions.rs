@@ -75,8 +75,12 @@ impl Rebalancing for NatsReader {
         let stream = find_stream(&connection.context, topic).await?;
         let last = stream.cached_info().state.last_sequence;
         let n_partitions = count_partitions(stream.cached_info(), topic);
-        for partition in 0..n_partitions.max(1) {
-            let name = consumer_of(consumer, partition);
+        let names = match bridge.cell {
+            // A cell has one consumer for all of its partitions.
+            Some(_) => vec![consumer.to_owned()],
+            None => (0..n_partitions.max(1)).map(|it| consumer_of(consumer, it)).collect(),
+        };
+        for name in names {
             while !has_acknowledged(&stream, &name, last).await? {
                 sleep(BACKLOG_CHECK_INTERVAL).await;
             }
@@ -173,6 +177,7 @@ async fn hold_again(
                 let stream = stream_of(&feed.bridge.config.read);
                 let error = stream_error(&stream, connection.incidents.explain(error));
                 feed.bridge.status.failed(&error.to_string(), wall_ms());
+                feed.note_interruption();
                 backoff.wait().await;
             }
         }

@@ -4,6 +4,7 @@
 //! events that its handler emitted, and its dead letter. So the data of this process can be lost at any time.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -44,6 +45,12 @@ const BACKLOG_EVENTS: usize = 5_000;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Operators are told once the window has been used up for this time. Fast handlers empty it sooner.
 const WINDOW_WARNING_AFTER: Duration = Duration::from_secs(5);
+/// How often the feed looks at the read models of its process.
+const READ_MODELS_INTERVAL: Duration = Duration::from_millis(50);
+/// A feed that has not run for this long was suspended.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(3);
+/// A service that waits for a read model keeps its partitions this long. A rebalance would outlast a shorter wait.
+const KEEP_PARTITIONS_FOR: Duration = Duration::from_secs(5);
 
 /// A reader whose broker can move the partitions of a topic between processes.
 pub(crate) trait Rebalancing: Reader {
@@ -54,13 +61,21 @@ pub(crate) trait Rebalancing: Reader {
     /// feed is [not wanted](Feed::is_wanted) any more. Then it hands its partitions over.
     fn run(copier: Copier<Self>) -> impl Future<Output = Result<(), BrokerError>> + Send;
 
-    /// Waits until a consumer has acknowledged the messages that the topic of the bridge has now. Returns at once
-    /// for Kafka, where transaction markers and compaction can keep a position below the end for ever.
+    /// Waits until a consumer has acknowledged the messages that the topic of the bridge has now. The consumer of a
+    /// cell needs only the messages of its partitions. The caller may drop the future.
     fn wait_for_backlog(
-        _bridge: &Bridge,
-        _consumer: &str,
-    ) -> impl Future<Output = Result<(), BrokerError>> + Send {
-        async { Ok(()) }
+        bridge: &Bridge,
+        consumer: &str,
+    ) -> impl Future<Output = Result<(), BrokerError>> + Send;
+}
+
+/// As [`Rebalancing::wait_for_backlog`], however long the broker is away.
+pub(crate) async fn wait_for_consumer<P: Rebalancing>(bridge: &Bridge, consumer: &str) {
+    let mut backoff = Backoff::new();
+    while let Err(error) = Box::pin(P::wait_for_backlog(bridge, consumer)).await {
+        // The reader makes the same requests, and shows their failures to operators.
+        debug!(bridge = bridge.name, %error, "cannot find the backlog at the broker; retrying");
+        backoff.wait().await;
     }
 }
 
@@ -73,6 +88,7 @@ pub(crate) struct Feed<P: Rebalancing> {
     pub(crate) dead_letters: Arc<Bridge>,
     group: GroupName,
     pub(crate) is_broadcast: bool,
+    uses_read_models: bool,
     /// Ends the name of the consumer, if each start of the service begins with the oldest event.
     pub(crate) replay: Option<AtomicU32>,
     /// Topic in the log that its events are copied to.
@@ -87,6 +103,8 @@ pub(crate) struct Feed<P: Rebalancing> {
     phase: watch::Sender<Phase>,
     /// The group was left since the copier began. Even if it is joined again, only a new copier can go on.
     must_restart: AtomicBool,
+    /// Reading has failed since the last look at the read models.
+    was_interrupted: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,6 +136,7 @@ impl<P: Rebalancing> Feed<P> {
             dead_letters,
             group: spec.group.clone(),
             is_broadcast: spec.is_broadcast,
+            uses_read_models: spec.uses_read_models(),
             replay: (spec.start == GroupStart::Replay).then(|| AtomicU32::new(id)),
             copy,
             copies,
@@ -126,6 +145,7 @@ impl<P: Rebalancing> Feed<P> {
             drain_timeout,
             phase: watch::Sender::new(Phase::Waiting),
             must_restart: AtomicBool::new(false),
+            was_interrupted: AtomicBool::new(false),
         }
     }
 
@@ -135,8 +155,10 @@ impl<P: Rebalancing> Feed<P> {
         let run = Arc::new(move |env: &ServiceEnv| {
             let (feed, env) = (Arc::clone(&feed), env.clone());
             let copying = async move {
-                feed.run(env).await;
-                Ok(())
+                tokio::select! {
+                    () = Arc::clone(&feed).run(env.clone()) => Ok(()),
+                    never = feed.watch_read_models(&env) => match never {},
+                }
             };
             Box::pin(copying) as Pin<Box<dyn Future<Output = _> + Send>>
         });
@@ -147,6 +169,9 @@ impl<P: Rebalancing> Feed<P> {
 
     async fn run(self: Arc<Self>, env: ServiceEnv) {
         let mut backoff = Backoff::new();
+        // A new group that starts at the newest event gets its position when it first reads. If it waited for the
+        // read models before that, it would miss the events of that time.
+        let mut may_wait = !self.starts_at_end;
         loop {
             tokio::select! {
                 biased;
@@ -154,6 +179,9 @@ impl<P: Rebalancing> Feed<P> {
                 () = async {
                     self.phase_is(Phase::Reading).await;
                     self.bridge.status.wait_until(false).await;
+                    while may_wait && self.time_on_hold(&env).is_some() {
+                        sleep(READ_MODELS_INTERVAL).await;
+                    }
                 } => {}
             }
             self.must_restart.store(false, Ordering::Relaxed);
@@ -166,14 +194,51 @@ impl<P: Rebalancing> Feed<P> {
             self.bridge.status.set_lag(None);
             self.bridge.status.set_warning("window", None);
             match ended {
-                Ok(()) => backoff = Backoff::new(),
-                Err(failure) => tokio::select! {
-                    () = interrupted(&self.bridge, &failure, &mut backoff) => {}
-                    () = self.phase_is(Phase::Stopping) => {}
-                },
+                Ok(()) => {
+                    backoff = Backoff::new();
+                    may_wait = true;
+                }
+                Err(failure) => {
+                    self.note_interruption();
+                    tokio::select! {
+                        () = interrupted(&self.bridge, &failure, &mut backoff) => {}
+                        () = self.phase_is(Phase::Stopping) => {}
+                    }
+                }
             }
         }
         self.phase.send_replace(Phase::HandedOver);
+    }
+
+    /// Lets a read model catch up again after its feed was interrupted or suspended. Leaves the partitions of a
+    /// service to other processes while that service waits for a read model.
+    async fn watch_read_models(&self, env: &ServiceEnv) -> Infallible {
+        let group = group_on(&self.group, self.is_broadcast, env.node);
+        let mut checked = Instant::now();
+        loop {
+            sleep(READ_MODELS_INTERVAL).await;
+            let now = Instant::now();
+            let was_suspended = now.duration_since(checked) > SUSPENDED_AFTER;
+            checked = now;
+            let was_interrupted = self.was_interrupted.swap(false, Ordering::Relaxed);
+            if self.is_broadcast && (was_suspended || was_interrupted) {
+                env.handle.restart_catch_up(&group);
+            }
+            let is_late = self.time_on_hold(env).is_some_and(|time| time > KEEP_PARTITIONS_FOR);
+            if is_late && self.partitions().owned().next().is_some() {
+                self.restart();
+            }
+        }
+    }
+
+    /// How long the service has been waiting for the read models of its process; `None` if it takes events.
+    fn time_on_hold(&self, env: &ServiceEnv) -> Option<Duration> {
+        env.handle.read_models_behind_for().filter(|_| self.uses_read_models)
+    }
+
+    /// The feed has lost partitions without handing them over, so events may gather at the broker.
+    pub(crate) fn note_interruption(&self) {
+        self.was_interrupted.store(true, Ordering::Relaxed);
     }
 
     async fn phase_is(&self, wanted: Phase) {
@@ -228,13 +293,7 @@ impl<P: Rebalancing> Feed<P> {
 
     /// Waits until the group has handled the events that the broker has now, however long the broker is away.
     pub(super) async fn wait_for_backlog(&self, node: &NodeHandle) {
-        let consumer = self.consumer(node);
-        let mut backoff = Backoff::new();
-        while let Err(error) = Box::pin(P::wait_for_backlog(&self.bridge, &consumer)).await {
-            // The reader makes the same requests, and shows their failures to operators.
-            debug!(group = %self.group, %error, "cannot find the backlog at the broker; retrying");
-            backoff.wait().await;
-        }
+        wait_for_consumer::<P>(&self.bridge, &self.consumer(node)).await;
     }
 
     /// Whether the feed should read, or go on reading.

@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 mod bridges;
 mod keys;
 mod operations;
+mod read_models;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

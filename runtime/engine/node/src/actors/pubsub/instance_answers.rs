@@ -14,7 +14,7 @@ use tidings_types::name::{GroupName, TopicName};
 
 use crate::handle::keyed_state::{KeyLookup, ReadStateError};
 use crate::messages::instance_question::{
-    ClusterView, InstanceReport, Question, ReportAnswer, TopicPosition, VisibleTopic,
+    ClusterView, GroupPosition, InstanceReport, Question, ReportAnswer, VisibleTopic,
 };
 use crate::messages::waiters::{Goal, Wait, WaitEnd};
 use crate::shared::Shared;
@@ -61,10 +61,8 @@ pub(crate) fn answer(
             return Some(Answer::Later(wait));
         }
         Question::Positions(group) => {
-            let group = state.group(&group).filter(|_| permissions.may_join(&group));
-            let positions: Option<Vec<_>> =
-                group.map(|group| group.subscriptions.iter().map(TopicPosition::from).collect());
-            json!(positions)
+            let position = GroupPosition::find(state, &group, &shared.topics_behind_broker());
+            json!(position.filter(|_| permissions.may_join(&group)))
         }
         Question::ServedElsewhere(mut groups) => {
             groups.retain(|group| permissions.may_join(group));

@@ -200,6 +200,10 @@ impl PubSubActor {
                 let groups = serde_json::to_vec(&self.shared.served_groups());
                 send_parts(&self.shared, from, id, groups.expect("names are strings").into());
             }
+            PeerRequest::TopicsBehindBroker => {
+                let topics = serde_json::to_vec(&self.shared.topics_behind_broker());
+                send_parts(&self.shared, from, id, topics.expect("names are strings").into());
+            }
         }
     }
 

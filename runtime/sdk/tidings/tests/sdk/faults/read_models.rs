@@ -1,6 +1,7 @@
 //! A handler that uses a read model of its process must never see that model while it is behind.
 
 use tidings::testkit::TestNodeBuilder;
+use tidings_admin::SeekTo;
 use tidings_types::name::GroupName;
 
 use super::*;
@@ -123,6 +124,32 @@ async fn orders_wait_for_the_prices_that_an_instance_has_missed_while_it_was_cut
     raise_price(cluster.node(1), 10).await;
     place_orders(cluster.node(1)).await;
     instance.reconnect();
+    cluster.wait_until_settled("carts").await;
+    assert_eq!(shop.charged(), [10; 32]);
+}
+
+/// An instance has no log in which it could see the seek.
+#[tokio::test(start_paused = true)]
+async fn orders_wait_after_a_seek_has_moved_the_read_model_back() {
+    let cluster = TestNode::builder().start_cluster(3).await;
+    let credential =
+        cluster.create_credential("shop", &["prices=prices", "carts=orders"], &[]).await;
+    let leader = cluster.node(cluster.leader().await);
+    raise_price(leader, 10).await;
+    let shop = Shop::default();
+    let instance = cluster.start_instance(&credential, shop.services()).await.unwrap();
+    while instance.not_ready().is_some() {
+        sleep(10.millis()).await;
+    }
+    assert_eq!(shop.cents.load(Ordering::Relaxed), 10);
+
+    let group = GroupName::new("prices").unwrap();
+    let topic = TopicName::new("prices").unwrap();
+    leader.admin().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
+    while shop.cents.load(Ordering::Relaxed) == 10 {
+        sleep(10.millis()).await;
+    }
+    place_orders(leader).await;
     cluster.wait_until_settled("carts").await;
     assert_eq!(shop.charged(), [10; 32]);
 }

@@ -1,0 +1,140 @@
+//! Finds out when a consumer group has committed the messages that a topic has now.
+//!
+//! A committed position follows the last message. It can stay below the end of its partition for ever, because the
+//! marker of a transaction, an aborted message and a compacted message have offsets that no reader gets. So a client
+//! of its own also reads at that position, to see whether a message is left.
+
+use std::ops::Range;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::message::Message as _;
+use rdkafka::{Offset, TopicPartitionList};
+use tidings_types::cell::Cell;
+use tokio::sync::oneshot;
+
+use super::member::spawn;
+use super::{REQUEST_TIMEOUT, client_config, unreachable};
+use crate::broker::{Bridge, BrokerError};
+
+/// How often the broker is asked for the committed position.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the client reads at that position. Each read can fetch a megabyte.
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// These settings override those of the user. The client neither joins the group nor commits for it.
+const PROBE: [(&str, &str); 6] = [
+    ("enable.auto.commit", "false"),
+    ("enable.auto.offset.store", "false"),
+    ("enable.partition.eof", "true"),
+    ("auto.offset.reset", "earliest"),
+    ("queued.min.messages", "1"),
+    ("fetch.wait.max.ms", "10"),
+];
+
+/// Waits until a group has committed the messages that the topic of a bridge has now. In a cell, only the partitions
+/// of that cell count.
+pub(super) async fn wait(bridge: &Bridge, group: &str) -> Result<(), BrokerError> {
+    let probe = Probe::new(bridge, group).map_err(unreachable)?;
+    let (to_caller, result) = oneshot::channel();
+    spawn(bridge, move || {
+        let waited = probe.wait(&|| to_caller.is_closed());
+        // This fails only if the caller has given up.
+        let _ = to_caller.send(waited.map_err(unreachable));
+    })?;
+    result
+        .await
+        .unwrap_or_else(|_| Err(BrokerError::Unreachable("the thread has panicked".to_owned())))
+}
+
+/// A client that watches a group. Its methods block.
+struct Probe {
+    client: BaseConsumer,
+    topic: String,
+    cell: Option<Cell>,
+}
+
+/// The offsets that a partition had at the start of the wait.
+struct Backlog {
+    partition: i32,
+    offsets: Range<i64>,
+}
+
+impl Probe {
+    fn new(bridge: &Bridge, group: &str) -> KafkaResult<Self> {
+        let mut config = client_config(&bridge.config, &[]);
+        config.set("group.id", group);
+        for (name, value) in PROBE {
+            config.set(name, value);
+        }
+        Ok(Self { client: config.create()?, topic: bridge.config.read.clone(), cell: bridge.cell })
+    }
+
+    fn wait(&self, is_cancelled: &dyn Fn() -> bool) -> KafkaResult<()> {
+        for Backlog { partition, offsets } in self.find_backlogs()? {
+            let mut read_at = Instant::now();
+            while !is_cancelled() {
+                let uncommitted = self.committed(partition)?.max(offsets.start)..offsets.end;
+                if uncommitted.is_empty() {
+                    break;
+                }
+                if Instant::now() >= read_at {
+                    if !self.may_have_message(partition, uncommitted)? {
+                        break;
+                    }
+                    read_at = Instant::now() + READ_INTERVAL;
+                }
+                #[expect(clippy::disallowed_methods, reason = "the probe has a thread of its own")]
+                thread::sleep(CHECK_INTERVAL);
+            }
+        }
+        Ok(())
+    }
+
+    fn find_backlogs(&self) -> KafkaResult<Vec<Backlog>> {
+        let metadata = self.client.fetch_metadata(Some(&self.topic), REQUEST_TIMEOUT)?;
+        let found = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        let partitions: Vec<_> = found.map(|partition| partition.id()).collect();
+        if partitions.is_empty() {
+            return Err(KafkaError::MetadataFetch(Code::UnknownTopicOrPartition));
+        }
+        let mut backlogs = Vec::new();
+        for partition in partitions {
+            if self.cell.is_none_or(|cell| cell.owns_partition(partition.unsigned_abs())) {
+                let (oldest, end) =
+                    self.client.fetch_watermarks(&self.topic, partition, REQUEST_TIMEOUT)?;
+                backlogs.push(Backlog { partition, offsets: oldest..end });
+            }
+        }
+        Ok(backlogs)
+    }
+
+    /// The position of the group in a partition; 0 if it has none.
+    fn committed(&self, partition: i32) -> KafkaResult<i64> {
+        let mut asked = TopicPartitionList::new();
+        asked.add_partition(&self.topic, partition);
+        let known = self.client.committed_offsets(asked, REQUEST_TIMEOUT)?;
+        let offset = known.find_partition(&self.topic, partition).map(|it| it.offset());
+        match offset {
+            Some(Offset::Offset(position)) => Ok(position),
+            _ => Ok(0),
+        }
+    }
+
+    /// Returns `false` only if a reader certainly gets no message with one of these offsets.
+    fn may_have_message(&self, partition: i32, offsets: Range<i64>) -> KafkaResult<bool> {
+        let mut start = TopicPartitionList::new();
+        start.add_partition_offset(&self.topic, partition, Offset::Offset(offsets.start))?;
+        self.client.assign(&start)?;
+        let may_have = match self.client.poll(REQUEST_TIMEOUT) {
+            Some(Ok(message)) => message.offset() < offsets.end,
+            Some(Err(KafkaError::PartitionEOF(_))) => false,
+            Some(Err(_)) | None => true,
+        };
+        // This also drops what the client has read ahead.
+        self.client.unassign()?;
+        Ok(may_have)
+    }
+}
