@@ -18,6 +18,7 @@ use tidings_node::lifecycle::node::{Extensible, NodeOptions};
 use tidings_node::service::{NewTask, ServiceEnv, ServiceSpec, TaskSpec};
 use tidings_node::shared::bridge_status::bridge_name;
 use tidings_types::cell::{Cell, CellSettings, READER_PREFIX, SENDER_PREFIX};
+use tidings_types::event::EventTiming;
 use tidings_types::name::TopicName;
 use tokio::time::sleep;
 
@@ -114,7 +115,10 @@ async fn find_claim(bridge: &Bridge, node: &NodeHandle) -> Option<Claim> {
 async fn wait_until_full(bridge: &Bridge, node: &NodeHandle) {
     let publisher = node.publisher();
     let name = bridge.topic();
-    while publisher.known_topic(&name).is_none_or(|it| publisher.check_room(it, false).is_ok()) {
+    while publisher
+        .known_topic(&name)
+        .is_none_or(|it| publisher.check_room(it, EventTiming::Immediate).is_ok())
+    {
         sleep(CHECK_INTERVAL).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use tidings_node::error::CommandError;
 use tidings_node::handle::publish::RawPublisher;
+use tidings_types::event::EventTiming;
 
 use crate::broker::Bridge;
 
@@ -13,7 +14,7 @@ pub(super) async fn has_room(
 ) -> Result<bool, CommandError> {
     let name = bridge.refused_topic();
     let refused = match publisher.topic(&name).await {
-        Ok(topic) => match publisher.check_room(topic, false) {
+        Ok(topic) => match publisher.check_room(topic, EventTiming::Immediate) {
             Ok(()) => return Ok(true),
             Err(refused) => refused,
         },
