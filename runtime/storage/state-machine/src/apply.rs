@@ -230,8 +230,8 @@ fn append_records(
         effects.push(Effect::Accepted(accepted));
     }
     if 0 < all.n_events {
-        // The share of the duplicates in the stored bytes is garbage.
-        let n_bytes = uncompressed_bytes * records.stored_bytes() / records.n_bytes();
+        // The share of the duplicates in the stored bytes is garbage. It is rounded down, because a span must have bytes.
+        let n_bytes = (uncompressed_bytes * records.stored_bytes()).div_ceil(records.n_bytes());
         state.topics.assign_offsets(
             topic,
             all.n_events,
