@@ -190,7 +190,8 @@ fn log(group: &mut Group<'_>) {
 
 fn apply(group: &mut Group<'_>) {
     group.bench_function("5 apply records", |bencher| {
-        let (mut world, mut effects) = (Replicated::new(), Vec::new());
+        let mut world = Replicated::new();
+        let mut effects = Vec::new();
         let sequence = Cell::new(0);
         let make = || {
             entry(
@@ -255,7 +256,8 @@ fn settle(group: &mut Group<'_>) {
 }
 
 fn delivery((n, event): (u64, &tidings_types::layout::records::Event)) -> Delivery {
-    let (offset, epoch) = (Offset::new(n), GroupEpoch::new(1));
+    let offset = Offset::new(n);
+    let epoch = GroupEpoch::new(1);
     Delivery {
         topic: TOPIC,
         offset,
@@ -282,7 +284,8 @@ fn signed_up(n: u32) -> SignedUp {
 
 fn payloads() -> Vec<(String, Vec<u8>)> {
     let of = |n| {
-        let (event, mut payload) = (signed_up(n), Vec::new());
+        let event = signed_up(n);
+        let mut payload = Vec::new();
         event.encode(&mut payload).expect("strings are JSON");
         (event.user_id, payload)
     };
@@ -333,7 +336,9 @@ struct Replicated {
 
 impl Replicated {
     fn new() -> Self {
-        let (state, index, group) = (StateMachine::new(), LogIndex::ZERO, GroupId::new(1));
+        let state = StateMachine::new();
+        let index = LogIndex::ZERO;
+        let group = GroupId::new(1);
         let mut world = Self { state, index, group, next: 0, n_published: 0, founding: Vec::new() };
         let name = GroupName::new("readers").expect("it is one");
         let topics = vec![TopicName::new(SignedUp::TOPIC).expect("it is one")];
@@ -425,7 +430,8 @@ impl Delivered {
         };
         self.next = self.next.plus(N.into());
         self.dispatcher.apply_effects(self.now, &[Effect::Accepted(accepted)]);
-        let (mut n_settled, mut n_delivered) = (0, 0);
+        let mut n_settled = 0;
+        let mut n_delivered = 0;
         while n_settled < N {
             let outbox = self.dispatcher.outbox();
             assert!(outbox.reads.is_empty(), "accepted events come with their payloads");
@@ -457,7 +463,8 @@ impl Delivered {
     /// Applies proposed acks, and returns the number of settled events.
     fn settle(&mut self, proposal: Proposal) -> u32 {
         let acks = Acks::parse(proposal.body).expect("just made");
-        let (group, topic) = (self.group, acks.topic);
+        let group = self.group;
+        let topic = acks.topic;
         let settled = |&range: &AckRange| Effect::Settled { group, topic, range, dead: false };
         let effects: Vec<_> = acks.ranges.iter().map(settled).collect();
         self.dispatcher.apply_effects(self.now, &effects);

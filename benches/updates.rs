@@ -36,11 +36,11 @@ impl Driver {
         self.index = self.index.next();
         self.store.apply((self.index, Term::new(1)), writes);
         self.slowest_apply = self.slowest_apply.max(began.elapsed());
-        let is_full = STORE_BUFFER_BYTES_MAX <= self.store.buffer_bytes();
+        let is_full = self.store.buffer_bytes() >= STORE_BUFFER_BYTES_MAX;
         if is_full || self.flush.as_ref().is_some_and(JoinHandle::is_finished) {
             self.wait()?;
         }
-        if self.flush.is_none() && STORE_FLUSH_BYTES <= self.store.buffer_bytes() {
+        if self.flush.is_none() && self.store.buffer_bytes() >= STORE_FLUSH_BYTES {
             self.store.freeze();
             let store = self.store.clone();
             self.flush = Some(thread::spawn(move || store.flush()));
@@ -83,8 +83,10 @@ fn main() -> Result<()> {
     let mut sizes = std::env::args().filter_map(|argument| argument.parse().ok());
     let [n_rows, n_updates, row_bytes] =
         [2_000_000, 500_000, 1_024].map(|it| sizes.next().unwrap_or(it));
-    let (dir, mut rng) = (tempfile::tempdir()?, SplitMix::new(1));
-    let (cluster, node) = (ClusterId::new([1; 16]), NodeId::new(1));
+    let dir = tempfile::tempdir()?;
+    let mut rng = SplitMix::new(1);
+    let cluster = ClusterId::new([1; 16]);
+    let node = NodeId::new(1);
     let identity = Identity { cluster, node, incarnation: Incarnation::default() };
     let disk = Arc::new(RealDisk::open(dir.path())?);
     let reader = tidings_log::open(disk, LogOptions::small(1 << 20), identity)?.log.reader();

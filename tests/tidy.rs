@@ -140,12 +140,14 @@ const BANNED_IN_LIBRARIES: [(&str, &str); 6] = [
 /// re-exports of the crate root, which would hide a cycle.
 #[test]
 fn modules_form_no_cycle() {
-    let (mut wrong, mut n_edges) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut n_edges = 0;
     for folder in crate_folders() {
         let is_of = |source: &Source| source.krate == folder && !source.is_test;
         let files: Vec<_> = sources().into_iter().filter(is_of).collect();
         let modules: BTreeSet<_> = files.iter().map(|source| source.module.clone()).collect();
-        let (mut fine, mut coarse) = (Graph::new(), Graph::new());
+        let mut fine = Graph::new();
+        let mut coarse = Graph::new();
         for source in files.iter().filter(|source| !source.module.is_empty()) {
             for path in imported_paths(source) {
                 let Some(target) = module_of(&path, &modules) else {
@@ -168,7 +170,8 @@ fn modules_form_no_cycle() {
 /// crate, and the simulator only on the crates without I/O.
 #[test]
 fn crates_use_only_those_below() {
-    let (mut wrong, mut n_uses) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut n_uses = 0;
     // The fuzz targets and the benchmarks may use every crate.
     for folder in crate_folders().into_iter().filter(|it| it != "tests/fuzz" && it != "benches") {
         let rank = LAYERS.iter().position(|(of_layer, _)| *of_layer == folder);
@@ -238,7 +241,8 @@ fn files_open_with_one_sentence() {
     let mut wrong: Vec<_> = wrong.iter().map(|source| format!("{}: line 1", source.path)).collect();
     let libraries = library_files();
     for path in &libraries {
-        let (text, mark) = (read(path), if path.ends_with(".py") { r#"""""# } else { "// " });
+        let text = read(path);
+        let mark = if path.ends_with(".py") { r#"""""# } else { "// " };
         let first = text.lines().next().and_then(|line| line.strip_prefix(mark));
         if !first.is_some_and(|line| line.trim_end_matches('"').ends_with('.')) {
             wrong.push(format!("{path}: line 1"));
@@ -274,7 +278,8 @@ fn architecture_names_what_exists() {
 /// A file that moves, or a heading that changes, must take its links along.
 #[test]
 fn pages_link_to_what_exists() {
-    let (mut wrong, mut n_links) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut n_links = 0;
     let mut anchors_by_page = BTreeMap::new();
     for page in checked_files(&root(), "md") {
         let name = from_root(&page);
@@ -319,7 +324,8 @@ fn anchors(page: &str) -> BTreeSet<String> {
 /// with `#`. Errors and comments name pages by their paths.
 #[test]
 fn book_is_complete() {
-    let (contents, mut wrong) = (read("docs/SUMMARY.md"), Vec::new());
+    let contents = read("docs/SUMMARY.md");
+    let mut wrong = Vec::new();
     let pages: Vec<_> = checked_files(&root(), "md").iter().map(|page| from_root(page)).collect();
     for page in pages.iter().filter_map(|page| page.strip_prefix("docs/")) {
         if page != "SUMMARY.md" && !contents.contains(&format!("]({page})")) {
@@ -426,7 +432,8 @@ fn retired_names_stay_out() {
     let texts = texts.filter(|path| !["CHANGELOG.md", "tidy.rs"].iter().any(|n| path.ends_with(n)));
     let mut wrong = Vec::new();
     for path in texts {
-        let (name, text) = (from_root(&path), fs::read_to_string(&path).expect("text is UTF-8"));
+        let name = from_root(&path);
+        let text = fs::read_to_string(&path).expect("text is UTF-8");
         let mut previous = String::new();
         // The rules for names speak of the alphabet.
         for word in words(&text.replace("letters, digits", "")) {
@@ -810,7 +817,8 @@ fn has_word(line: &str, word: &str) -> bool {
 
 /// `http.port` for the field `port` of `HttpConfig`.
 fn config_fields() -> BTreeSet<String> {
-    let (mut fields, mut table) = (BTreeSet::new(), None);
+    let mut fields = BTreeSet::new();
+    let mut table = None;
     for line in read("cluster-config/src/config.rs").lines() {
         let opened =
             line.strip_prefix("pub struct ").and_then(|rest| rest.strip_suffix("Config {"));
@@ -836,7 +844,9 @@ fn full_key(table: &str, key: &str) -> String {
 }
 
 fn toml_keys(text: &str) -> BTreeSet<String> {
-    let (mut keys, mut table, mut is_example) = (BTreeSet::new(), "", false);
+    let mut keys = BTreeSet::new();
+    let mut table = "";
+    let mut is_example = false;
     let mut has_free_keys = false;
     for line in text.lines() {
         // The settings of a bridge are in comments, below the name of an example.

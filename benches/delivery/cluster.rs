@@ -163,7 +163,7 @@ pub(crate) async fn publish<E: Event>(
 async fn wait_for(what: &str, has_happened: impl AsyncFn() -> bool) -> Result<()> {
     let began = Instant::now();
     while !has_happened().await {
-        if PATIENCE < began.elapsed() {
+        if began.elapsed() > PATIENCE {
             return Err(format!("waited {PATIENCE:?} for {what}").into());
         }
         sleep(POLL_INTERVAL).await;

@@ -38,7 +38,9 @@ pub(crate) async fn run() -> Result<Figure> {
     cluster.wait_until_settled().await?;
 
     // A kill may repeat events, so only the first success of each event has to be in order.
-    let (mut skipped, mut newest, mut n_late) = (acked.clone(), BTreeMap::new(), 0);
+    let mut skipped = acked.clone();
+    let mut newest = BTreeMap::new();
+    let mut n_late = 0;
     for success in cluster.successes("")? {
         if skipped.remove(&success.number) {
             let newest = newest.entry(success.key).or_insert(success.number);
@@ -49,7 +51,7 @@ pub(crate) async fn run() -> Result<Figure> {
     Ok(Figure {
         seen: format!("{} of {} skipped, {n_late} out of order", skipped.len(), acked.len()),
         target: "none skipped, none out of order".to_owned(),
-        is_met: skipped.is_empty() && n_late == 0 && EVENTS_MIN <= acked.len(),
+        is_met: skipped.is_empty() && n_late == 0 && acked.len() >= EVENTS_MIN,
     })
 }
 

@@ -12,7 +12,7 @@ use crate::service::Job;
 
 fn figure(share: f64, detail: &str, share_min: f64) -> Figure {
     let seen = format!("{:.1} % of the ideal, {detail}", share * 100.0);
-    Figure { seen, target: format!("at least {} %", share_min * 100.0), is_met: share_min <= share }
+    Figure { seen, target: format!("at least {} %", share_min * 100.0), is_met: share >= share_min }
 }
 
 /// Runs `tidings bench e2e` with these flags, in a process of its own.

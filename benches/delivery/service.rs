@@ -92,7 +92,7 @@ impl<const VERSION: u8> Service for Worker<VERSION> {
 impl<const VERSION: u8> Worker<VERSION> {
     async fn work(&self, key: &str, number: u64, sleep_ms: u64, fails: bool) -> Handled {
         let start_us = now_us();
-        if 0 < sleep_ms {
+        if sleep_ms > 0 {
             tokio::time::sleep(Duration::from_millis(sleep_ms)).await;
         }
         if fails && Path::new(OUTAGE).exists() {

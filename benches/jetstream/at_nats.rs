@@ -45,7 +45,8 @@ pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
     retry(async || Ok(context.get_stream(STREAM).await?)).await?;
     let orders = Orders::generate();
     let submit = async |number: u32| {
-        let (sent_us, key) = (now_us().to_le_bytes(), load.key_of(number).to_le_bytes());
+        let sent_us = now_us().to_le_bytes();
+        let key = load.key_of(number).to_le_bytes();
         let payload = [&sent_us[..], orders.get(number).get().as_bytes(), &key].concat();
         let ack = context.publish(STREAM, payload.into()).await?;
         Ok(async { Ok(ack.await.map(drop)?) })
@@ -54,7 +55,8 @@ pub(crate) async fn publish(servers: &str, load: Load) -> Result<()> {
 }
 
 pub(crate) async fn consume(servers: &str, group: &str, n_events: usize) -> Result<()> {
-    let (durable_name, meter) = (Some(format!("g{group}")), Meter::new(n_events));
+    let durable_name = Some(format!("g{group}"));
+    let meter = Meter::new(n_events);
     let config = pull::Config { durable_name, max_ack_pending: 10_000, ..Default::default() };
     let context = connect(servers).await?;
     let consumer =

@@ -135,7 +135,8 @@ async fn wait_until_committed(node: &Running) -> Result<u64> {
 }
 
 async fn create_credential(node: &Running) -> Result<Secret> {
-    let (name, mut permissions) = (CredentialName::new("bench")?, Permissions::default());
+    let name = CredentialName::new("bench")?;
+    let mut permissions = Permissions::default();
     permissions.publish.insert(Sent::TOPIC.parse()?);
     for group in GROUPS {
         permissions.consume.insert(GroupName::new(group)?, permissions.publish.clone());
@@ -161,9 +162,11 @@ async fn start_when_ready(node: Node) -> Result<Running> {
 
 pub(crate) async fn publish(load: Load) -> Result<()> {
     let instance = start_when_ready(Node::from_env()?).await?;
-    let (publisher, orders) = (instance.publisher(), Orders::generate());
+    let publisher = instance.publisher();
+    let orders = Orders::generate();
     let submit = async |number| {
-        let (key, order) = (load.key_of(number), orders.get(number).to_owned());
+        let key = load.key_of(number);
+        let order = orders.get(number).to_owned();
         let receipt = publisher.submit(&Sent { key, sent_us: now_us(), order }).await?;
         Ok(async { Ok(receipt.await.map(drop)?) })
     };
@@ -176,13 +179,15 @@ pub(crate) async fn count(n_events: usize) -> Result<()> {
 }
 
 pub(crate) async fn keep_orders(n_events: usize) -> Result<()> {
-    let (meter, orders) = (Arc::new(Meter::new(n_events)), Arc::new(Orders::generate()));
+    let meter = Arc::new(Meter::new(n_events));
+    let orders = Arc::new(Orders::generate());
     let customers = move || Customers(Arc::clone(&meter), Arc::clone(&orders));
     serve(Node::from_env()?.service(customers)).await
 }
 
 pub(crate) async fn consume(group: usize, n_events: usize) -> Result<()> {
-    let (node, meter) = (Node::from_env()?, Arc::new(Meter::new(n_events)));
+    let node = Node::from_env()?;
+    let meter = Arc::new(Meter::new(n_events));
     macro_rules! with_sink {
         ($($idx:literal)*) => {
             match group {

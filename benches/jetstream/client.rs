@@ -70,12 +70,14 @@ pub(crate) async fn publish<Ack: Future<Output = Result<()>>>(
 ) -> Result<()> {
     println!("ready");
     next_question().await?;
-    let (began, began_us, mut outstanding) = (Instant::now(), now_us(), VecDeque::new());
+    let began = Instant::now();
+    let began_us = now_us();
+    let mut outstanding = VecDeque::new();
     for number in 0..load.n_events {
         if let Some(rate) = load.per_second {
             sleep_until(began + Duration::from_secs(number.into()) / rate).await;
         }
-        if OUTSTANDING_MAX <= outstanding.len()
+        if outstanding.len() >= OUTSTANDING_MAX
             && let Some(oldest) = outstanding.pop_front()
         {
             oldest.await?;
@@ -102,8 +104,8 @@ impl Meter {
 
     /// With the last event, it prints the time and the 99th percentile.
     pub(crate) fn received(&self, sent_us: u64) {
-        let (now_us, mut latencies) =
-            (now_us(), self.latencies_us.lock().expect("nothing panics here"));
+        let now_us = now_us();
+        let mut latencies = self.latencies_us.lock().expect("nothing panics here");
         latencies.push(now_us.saturating_sub(sent_us));
         if latencies.len() == self.n_expected {
             println!("{now_us} {}", latencies.select_nth_unstable(self.n_expected * 99 / 100).1);

@@ -105,13 +105,15 @@ fn compare(n_nodes: u16) -> Result<()> {
         ("idle consumer, MiB", ONE_EVENT, 1, |it| it.idle_consumer_mib),
     ];
     for (name, load, n_groups, figure) in rows {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut ours = Vec::new();
+        let mut theirs = Vec::new();
         // In turns, so that a change of the machine's speed affects both.
         for _ in 0..N_RUNS {
             ours.push(figure(run(&Servers::start(System::Tidings, n_nodes)?, load, n_groups)?));
             theirs.push(figure(run(&Servers::start(System::Nats, n_nodes)?, load, n_groups)?));
         }
-        let (ours, theirs) = (median(ours), median(theirs));
+        let ours = median(ours);
+        let theirs = median(theirs);
         let ratio = ours / theirs;
         println!(
             "{n_nodes} nodes  {name:22} tidings {ours:9.1}  JetStream {theirs:9.1}  ratio {ratio:.2}"
@@ -132,7 +134,8 @@ fn run(servers: &Servers, load: Load, n_groups: usize) -> Result<Figures> {
     let mut p99_us = 0;
     for consumer in &consumers {
         let [last_us, own_p99_us] = consumer.next_line()?.numbers()?;
-        (ended_us, p99_us) = (ended_us.max(last_us), p99_us.max(own_p99_us));
+        ended_us = ended_us.max(last_us);
+        p99_us = p99_us.max(own_p99_us);
     }
     let events_per_s = load.rate_between(began_us, ended_us);
     Ok(Figures { events_per_s, p99_ms: p99_us as f64 / 1e3, idle_consumer_mib })
@@ -167,9 +170,10 @@ fn counter() -> Result<()> {
 /// Events per second, from the first publish to the last commit.
 fn count_at_tidings(is_stateful: bool) -> Result<f64> {
     let mut servers = Servers::start(System::Tidings, 3)?;
-    let consumer = match is_stateful {
-        true => servers.client(&["count", &COUNTED.n_events.to_string()])?,
-        false => servers.consumer(0, COUNTED.n_events)?,
+    let consumer = if is_stateful {
+        servers.client(&["count", &COUNTED.n_events.to_string()])?
+    } else {
+        servers.consumer(0, COUNTED.n_events)?
     };
     let [began_us, _] = servers.publisher(COUNTED)?.ask("go")?.numbers()?;
     consumer.next_line()?;
@@ -191,7 +195,8 @@ fn count_at_nats(has_cache: bool) -> Result<f64> {
 }
 
 fn check_sum(answer: &Line) -> Result<()> {
-    let ([sum], n_events) = (answer.numbers()?, COUNTED.n_events);
+    let [sum] = answer.numbers()?;
+    let n_events = COUNTED.n_events;
     if sum != u64::from(n_events) {
         return Err(format!("{n_events} events were published, but the counters have {sum}").into());
     }

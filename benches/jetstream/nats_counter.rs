@@ -37,7 +37,8 @@ struct Counters {
 /// Prints the time at which all events are counted. Answers the next question with the sum of the counters.
 pub(crate) async fn count(servers: &str, load: Load, has_cache: bool) -> Result<()> {
     let context = connect(servers).await?;
-    let (bucket, num_replicas) = ("counters".to_owned(), servers.split(',').count());
+    let bucket = "counters".to_owned();
+    let num_replicas = servers.split(',').count();
     let config = kv::Config { bucket, history: 1, num_replicas, ..Default::default() };
     let store = retry(async || Ok(context.create_key_value(config.clone()).await?)).await?;
     let counters = Counters { store, cache: has_cache.then(Mutex::default) };
@@ -51,7 +52,8 @@ pub(crate) async fn count(servers: &str, load: Load, has_cache: bool) -> Result<
         retry(async || Ok(context.create_consumer_on_stream(config.clone(), STREAM).await?))
             .await?;
     let messages = consumer.stream().max_messages_per_batch(2 * BATCH_MAX).messages().await?;
-    let (mut batches, mut last_sequence) = (messages.ready_chunks(BATCH_MAX), 0);
+    let mut batches = messages.ready_chunks(BATCH_MAX);
+    let mut last_sequence = 0;
     println!("ready");
     while last_sequence < u64::from(load.n_events) {
         let batch = batches.next().await.ok_or("the consumer has ended")?;

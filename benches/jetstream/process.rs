@@ -29,7 +29,8 @@ impl Line {
 
 impl Process {
     pub(crate) fn spawn(mut command: Command) -> Result<Self> {
-        let ((stdin, input), (output, stdout)) = (pipe()?, pipe()?);
+        let (stdin, input) = pipe()?;
+        let (output, stdout) = pipe()?;
         command.stdin(stdin).stdout(stdout);
         let program = command.get_program().display().to_string();
         let child = NodeProcess::start(command).map_err(|error| format!("{program}: {error}"))?;

@@ -101,10 +101,11 @@ fn tidings_node(node: &TemporaryNode) -> Result<Command> {
 /// A server with the ports and the directory of this node. JetStream keeps its default, which does not
 /// sync before it acknowledges.
 fn nats_server(node: &TemporaryNode) -> Command {
-    let (name, port) = (node.id.to_string(), node.instances_address().port().to_string());
+    let name = node.id.to_string();
+    let port = node.instances_address().port().to_string();
     let mut command = Command::new("nats-server");
     command.args(["-a", "127.0.0.1", "-p", &port, "-n", &name, "-js", "-sd"]).arg(&node.data);
-    if 1 < node.cluster.nodes.len() {
+    if node.cluster.nodes.len() > 1 {
         let url = |address| format!("nats://{address}");
         let routes: Vec<_> = node.cluster.nodes.values().map(url).collect();
         command.args(["--cluster_name", "bench", "--cluster", &url(&node.cluster.address)]);

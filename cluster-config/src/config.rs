@@ -328,7 +328,8 @@ impl BrokerConfig {
     /// The cell; `None` if the setting is empty or invalid.
     pub fn cell(&self) -> Option<Cell> {
         let (number, n_cells) = self.cell.split_once('/')?;
-        let (number, n_cells) = (number.parse().ok()?, n_cells.parse().ok()?);
+        let number = number.parse().ok()?;
+        let n_cells = n_cells.parse().ok()?;
         let partitioner = Partitioner::of_url(&self.url);
         Some(Cell { number, n_cells, n_partitions: self.partitions, partitioner })
             .filter(Cell::is_valid)

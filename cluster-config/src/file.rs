@@ -16,7 +16,8 @@ pub fn file_of(config: &Config) -> String {
 pub(crate) fn entries_of(config: &Config) -> Vec<(String, String)> {
     let text = file_of(config);
     let root = DeTable::parse(&text).expect("it was just written").into_inner();
-    let (mut tables, mut entries) = (vec![(String::new(), &root)], Vec::new());
+    let mut tables = vec![(String::new(), &root)];
+    let mut entries = Vec::new();
     while let Some((prefix, table)) = tables.pop() {
         for (name, value) in table {
             let key = format!("{prefix}{}", name.get_ref());

@@ -436,8 +436,8 @@ mod tests {
             ("TIDINGS_OUTBOX__CATALOG__INBOX_RETENTION", "1m"),
         ];
         let loaded = load_from(&options, &variables(&set)).unwrap();
-        let (outbox, webhook) =
-            (&loaded.config.outboxes["catalog"], &loaded.config.webhooks["my-crm"]);
+        let outbox = &loaded.config.outboxes["catalog"];
+        let webhook = &loaded.config.webhooks["my-crm"];
         assert_eq!(outbox.topics, ["*"]);
         assert_eq!(outbox.inbox_retention.unwrap().as_secs(), 60);
         assert_eq!(webhook.topics, ["users", "orders.*"]);

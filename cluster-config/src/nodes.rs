@@ -19,7 +19,8 @@ pub fn parse_nodes(text: &str) -> Result<BTreeMap<NodeId, String>, String> {
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let wrong = || format!("{part:?} is not a node with its address, such as n1=10.0.0.1:7271");
         let (name, address) = part.split_once('=').ok_or_else(wrong)?;
-        let (id, address) = (name.trim().parse()?, address.trim());
+        let id = name.trim().parse()?;
+        let address = address.trim();
         split_address(address).ok_or_else(wrong)?;
         if let Some((other, _)) = nodes.iter().find(|(_, of_other)| *of_other == address) {
             return Err(format!("{other} and {id} have the same address {address}"));

@@ -40,8 +40,8 @@ mod tests {
             endpoint_from(|name| Some(variables.iter().find(|it| it.0 == name)?.1.to_owned()))
         };
         let url = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://a");
-        let (of_traces, grpc) =
-            ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc"));
+        let of_traces = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+        let grpc = ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc");
         assert_eq!(with(&[grpc]), Ok(None));
         assert_eq!(with(&[url, (of_traces, "")]), Ok(Some("http://a".to_owned())));
         assert_eq!(with(&[url, (of_traces, "https://b")]), Ok(Some("https://b".to_owned())));

@@ -42,9 +42,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text.contains(':') {
         return Err(expected());
     }
-    let span: Span = text.trim().parse().map_err(|_| match text.contains('.') {
-        true => format!("{}; days and weeks take no fraction: write 1d 12h", expected()),
-        false => expected(),
+    let span: Span = text.trim().parse().map_err(|_| {
+        if text.contains('.') {
+            format!("{}; days and weeks take no fraction: write 1d 12h", expected())
+        } else {
+            expected()
+        }
     })?;
     if span.get_months() != 0 || span.get_years() != 0 {
         return Err(format!("{shown:?} has months or years, whose length varies: write days"));

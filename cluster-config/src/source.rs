@@ -69,7 +69,8 @@ fn from_table(
 ) -> Result<Vec<Setting>, ConfigProblem> {
     let mut settings = Vec::new();
     for (name, value) in table {
-        let (key, origin) = (format!("{prefix}{}", name.get_ref()), origin_at(name.span().start));
+        let key = format!("{prefix}{}", name.get_ref());
+        let origin = origin_at(name.span().start);
         match value.get_ref() {
             DeValue::Table(inner) if is_table(&key) => {
                 settings.extend(from_table(inner, &format!("{key}."), origin_at)?);

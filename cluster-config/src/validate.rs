@@ -112,8 +112,8 @@ fn validate_tls(http: &HttpConfig, check: &mut impl FnMut(&'static str, bool, St
 
 /// The rules for a process that is an instance, or has the settings of one.
 pub(crate) fn validate_instance(config: &Config) -> Vec<(&'static str, String)> {
-    let (has_value, has_file) =
-        (!config.credential.is_empty(), !config.credential_file.as_os_str().is_empty());
+    let has_value = !config.credential.is_empty();
+    let has_file = !config.credential_file.as_os_str().is_empty();
     if !config.is_instance() {
         // Otherwise a deployment that has lost one variable would silently start a bus of its own.
         let reason = "is needed with a credential; set TIDINGS_CONNECT, or neither to run a node";
@@ -205,7 +205,8 @@ fn validate_broker(broker: &BrokerConfig, check: &mut impl FnMut(&'static str, b
 
 /// The violated rules that only matter to a process that runs a node.
 pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static str, String)> {
-    let (node, nodes) = (config.node.id, &config.cluster.nodes);
+    let node = config.node.id;
+    let nodes = &config.cluster.nodes;
     if nodes.is_empty() {
         return Vec::new();
     }
@@ -232,7 +233,8 @@ pub(crate) fn validate_node(config: &Config, is_id_set: bool) -> Vec<(&'static s
         wrong.push(("cluster.address", reason));
     }
     if is_named && nodes.len().is_multiple_of(2) {
-        let (n_nodes, fewer) = (nodes.len(), nodes.len() - 1);
+        let n_nodes = nodes.len();
+        let fewer = nodes.len() - 1;
         let reason =
             format!("{n_nodes} nodes stand no more failures than {fewer}: use an odd number");
         wrong.push(("cluster.nodes", reason));

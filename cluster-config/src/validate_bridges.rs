@@ -145,7 +145,8 @@ fn validate_bridge(bridge: &BridgeConfig, check: Check<'_>) {
         !has_secret,
         "set user and password by themselves, so that they stay secret".to_owned(),
     );
-    let (reads, writes) = (!bridge.read.is_empty(), !bridge.write.is_empty());
+    let reads = !bridge.read.is_empty();
+    let writes = !bridge.write.is_empty();
     check("read", reads != writes, "set either read or write".to_owned());
     for (key, name) in [("read", &bridge.read), ("write", &bridge.write)] {
         if let Err(expected) = check_remote_name(scheme, key == "read", name) {

@@ -194,9 +194,8 @@ impl SettingValue for BTreeMap<String, String> {
     }
 
     fn show(&self) -> impl Serialize {
-        let show = |(name, there): (&String, &String)| match name == there {
-            true => name.clone(),
-            false => format!("{name}={there}"),
+        let show = |(name, there): (&String, &String)| {
+            if name == there { name.clone() } else { format!("{name}={there}") }
         };
         self.iter().map(show).collect::<Vec<_>>().join(",")
     }

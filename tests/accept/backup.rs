@@ -152,7 +152,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 fn flip_byte(path: &Path, at: u64) {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).unwrap(), [0]);
+    let file = fs::File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[!byte[0]], at).and_then(|()| file.sync_all()).unwrap();
 }
@@ -191,8 +192,10 @@ fn a_backup_under_load_brings_back_a_destroyed_cluster() {
 #[test]
 #[ignore = "acceptance"]
 fn a_restore_keeps_later_erasures_and_revocations_in_force() {
-    let (mut old, mut new) = (Node::started(tidings("serve")), Node::new());
-    let (backups, exports) = (old.folder.join("backups"), old.folder.join("exports"));
+    let mut old = Node::started(tidings("serve"));
+    let mut new = Node::new();
+    let backups = old.folder.join("backups");
+    let exports = old.folder.join("exports");
     let publish =
         |node: &Node, key: &str| node.run(&format!("publish t 0 --type a.v1 --key {key}"));
     let secret_of = |words: &str| old.command(&format!("credential {words}")).text();
@@ -262,7 +265,8 @@ fn a_reader_learns_that_a_restore_has_undone_its_events() {
     let publish = |node: &Node, n_events| {
         node.post_events("t", (0..n_events).map(|n| json!({"type": "a.v1", "data": n}))).unwrap();
     };
-    let (mut old, mut new) = (Node::started(tidings("serve")), Node::new());
+    let mut old = Node::started(tidings("serve"));
+    let mut new = Node::new();
     let backups = old.folder.join("backups");
     old.run("topic create t");
     publish(&old, 100);
@@ -363,10 +367,8 @@ mod release {
         );
         let assert_small = |node: &str| {
             eventually(PATIENCE, || {
-                let (retained, on_disk) = (
-                    number(&cluster.run("topic show t")["bytes"]),
-                    disk_bytes(&cluster.file(node, "data")),
-                );
+                let retained = number(&cluster.run("topic show t")["bytes"]);
+                let on_disk = disk_bytes(&cluster.file(node, "data"));
                 println!("{node}: {} MiB on disk, {} MiB retained", on_disk >> 20, retained >> 20);
                 (on_disk <= retained * 3 / 2 + NEWEST_SEGMENTS_BYTES && retained < 600 << 20)
                     .then_some(())
@@ -405,7 +407,8 @@ mod slow {
             problem(&system.cluster, "unavailable").to_string().contains("tidings node recover")
         });
         system.cluster.run("kill n1");
-        let (old, mut before) = (system.cluster.folder.join("lost/cluster/n1"), None);
+        let old = system.cluster.folder.join("lost/cluster/n1");
+        let mut before = None;
         for line in commands("Recover from one surviving node") {
             if line.contains("node recover") {
                 before.get_or_insert_with(|| files(&old));

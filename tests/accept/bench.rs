@@ -28,7 +28,7 @@ fn bench_disk_ends_with_one_object() {
     let words = "bench disk --for 60s --events 20 --size 512 -o json --data";
     let measured = tidings(words).arg(folder.path()).json();
     for field in ["wall_s", "events_per_s", "p50_us", "p99_us", "p999_us"] {
-        assert!(0.0 < figure(&measured, field), "{field}: {measured}");
+        assert!(figure(&measured, field) > 0.0, "{field}: {measured}");
     }
     assert!((1..=20).contains(&number(&measured["events"])));
     assert_eq!(measured["size"], 512);
@@ -44,10 +44,10 @@ fn a_run_ends_with_the_last_commit_of_a_healthy_key() {
     let result = result("--events 3 --keys 1 --handler-time 100ms --failing 2 --groups 2");
     assert_eq!((figure(&result, "events"), figure(&result, "workers")), (3.0, 8.0));
     assert_eq!(result["ideal_limited_by"], "hottest key");
-    assert!(100.0 <= figure(&result, "measured_handler_time_ms"), "{result}");
-    assert!(0.3 <= figure(&result, "ideal_s"), "{result}");
+    assert!(figure(&result, "measured_handler_time_ms") >= 100.0, "{result}");
+    assert!(figure(&result, "ideal_s") >= 0.3, "{result}");
     assert!(figure(&result, "ideal_s") < figure(&result, "wall_s"), "{result}");
-    assert!(4.0 <= figure(&result, "failed_attempts"), "{result}");
+    assert!(figure(&result, "failed_attempts") >= 4.0, "{result}");
 }
 
 #[test]
@@ -105,7 +105,8 @@ mod slow {
                 "e2e --events 10000 --groups 2",
                 "latency --rate 500 --for 2s",
             ] {
-                let (folder, words) = (Folder::new(), format!("bench {benchmark} -o json --data"));
+                let folder = Folder::new();
+                let words = format!("bench {benchmark} -o json --data");
                 let report = tidings(&words).arg(folder.join("data")).json();
                 assert!(report["durable"].is_string(), "{report}");
             }

@@ -68,7 +68,8 @@ mod slow {
     fn batches_that_are_sent_again_are_stored_once_and_in_order() {
         let cluster = Cluster::started(&[RELAXED]);
         let leader = cluster.leader();
-        let (pid, follower) = (cluster.pid(&leader), cluster.at(&[&cluster.with_role("follower")]));
+        let pid = cluster.pid(&leader);
+        let follower = cluster.at(&[&cluster.with_role("follower")]);
         let publish = |key, goes_on: &dyn Fn() -> bool| {
             let mut n_sent = 0;
             let events = (0..).take_while(|_| goes_on()).map(|n| {
@@ -93,7 +94,7 @@ mod slow {
         let events = follower.events("t");
         for (key, n_sent) in sent {
             let stored = events.iter().filter(|it| it["key"] == key).map(|it| number(&it["data"]));
-            assert!(0 < n_sent && stored.eq(0..n_sent), "the {n_sent} events of {key} differ");
+            assert!(n_sent > 0 && stored.eq(0..n_sent), "the {n_sent} events of {key} differ");
         }
         cluster.run("down");
         assert!(has_a_batch_twice(&cluster.file(&leader, "data")), "no batch was sent again");

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::harness::*;
 
 fn order(number: u64) -> Value {
-    let (id, key) = (format!("order-{number}"), format!("customer-{number}"));
+    let id = format!("order-{number}");
+    let key = format!("customer-{number}");
     json!({ "id": id, "type": "order.placed.v1", "key": key, "data": orders::order(number) })
 }
 

@@ -31,7 +31,8 @@ fn welcomed(log: &Path) -> Vec<u64> {
 /// Checks that each key has seen all its events in order. After a kill, a key goes back to the start of its run.
 #[track_caller]
 fn assert_complete_and_in_order(name: &str, handled: &[u64], n_events: u64) {
-    let (mut latest, mut n_out_of_order) = (BTreeMap::new(), 0);
+    let mut latest = BTreeMap::new();
+    let mut n_out_of_order = 0;
     for &n in handled {
         let before = latest.insert(n % N_KEYS, n);
         let is_next = before.map_or(n < N_KEYS, |before| n <= before + N_KEYS);
@@ -201,7 +202,8 @@ fn a_command_gets_events_after_its_secret_was_rotated() {
 #[ignore = "acceptance"]
 fn restarts_of_the_node_and_of_the_consumer_repeat_nothing() {
     let mut node = node_with_sign_ups(3);
-    let (started, open) = (node.folder.join("started"), node.folder.join("open"));
+    let started = node.folder.join("started");
+    let open = node.folder.join("open");
     let n_started = || text_of(&started).lines().count();
     let script =
         "cat >>started; for _ in $(seq 3000); do rm open 2>/dev/null && exit; sleep 0.02; done";

@@ -233,7 +233,8 @@ const REFUSE_ONCE: &str = "{
 #[test]
 #[ignore = "acceptance"]
 fn a_dead_node_is_named_by_the_others() {
-    let (mut browser, cluster) = (Browser::start(), Cluster::new(&[RELAXED]));
+    let mut browser = Browser::start();
+    let cluster = Cluster::new(&[RELAXED]);
     cluster.up("-n 3 -- tidings demo --rate 0 --quiet").text();
     let url = cluster.url("n1");
     browser.open(&url, WIDE);
@@ -273,7 +274,8 @@ mod alone {
     #[test]
     #[ignore = "acceptance"]
     fn one_node_can_be_understood_and_operated() {
-        let (mut browser, demo) = (Browser::start(), start_demo(""));
+        let mut browser = Browser::start();
+        let demo = start_demo("");
 
         shows_health(&mut browser, &demo);
         pictures_of_pages(&mut browser, &demo, "healthy");

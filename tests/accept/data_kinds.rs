@@ -160,7 +160,9 @@ impl Sample {
     }
 
     fn publish(&self, topic: &str, ending: &str) -> String {
-        let (data, id, key) = (self.moved(ending), self.id(), &self.key);
+        let data = self.moved(ending);
+        let id = self.id();
+        let key = &self.key;
         format!("publish {topic} {data} --type customer.moved.v1 --id {id} --key {key}")
     }
 
@@ -215,7 +217,8 @@ impl Shop {
     }
 
     fn set_schedule(&self, sample: &Sample) {
-        let (name, Sample { key, address }) = (sample.id(), sample);
+        let name = sample.id();
+        let Sample { key, address } = sample;
         self.node.run(&format!(
             r#"schedule set {name} @yearly --topic imports --type due.v1 --key {key} --data "{address}""#
         ));
@@ -236,7 +239,8 @@ impl Shop {
 
     /// Whether the command of a kind shows the data of a customer to the owner of this secret, or to an operator.
     fn shows(&self, kind: DataKind, customer: &str, secret: Option<&str>) -> bool {
-        let (case, sample) = (case(kind), Sample::new(customer, kind));
+        let case = case(kind);
+        let sample = Sample::new(customer, kind);
         let mut command = self.node.command(&format!("-o json {}", (case.read)(&sample)));
         command.envs(secret.map(|secret| ("TIDINGS_CLIENT__TOKEN", secret)));
         let output = command.end().stdout;

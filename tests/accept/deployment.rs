@@ -31,7 +31,8 @@ fn command_of_unit() -> (&'static str, &'static str) {
 #[ignore = "acceptance"]
 fn the_unit_is_valid() {
     // The unit names an installed program, which this machine may not have.
-    let (folder, program) = (Folder::new(), command_of_unit().0);
+    let folder = Folder::new();
+    let program = command_of_unit().0;
     let unit = folder.write("tidings.service", UNIT.replace(program, binary().to_str().unwrap()));
     let output = tool("systemd-analyze", "apt-get install systemd")
         .args(["verify", "--man=no"])
@@ -80,7 +81,8 @@ fn all_variables_in_the_files_exist() {
         + &text_of(in_repository(COMPOSE_SERVICE))
         + UNIT;
     let reference = tidings("config reference --quiet").text();
-    let (used, known) = (variables(&files), variables(&reference));
+    let used = variables(&files);
+    let known = variables(&reference);
     assert!(!used.is_empty() && used.is_subset(&known), "{:?}", &used - &known);
 }
 

@@ -88,7 +88,8 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
         }
     };
     meanwhile(["/livez", "/readyz", READ], probe, || sleep(duration));
-    let (requests, began) = (load.stop(), strace.first_fault());
+    let requests = load.stop();
+    let began = strace.first_fault();
     assert!(requests.iter().any(|request| request.is_acknowledged() && began < request.answered));
     assert_refusals_are_typed(&requests);
     assert_nothing_is_lost(node, &requests);
@@ -98,7 +99,8 @@ fn assert_node_goes_on(fault: &str, file: Option<&str>, duration: Duration) {
 #[test]
 #[ignore = "acceptance"]
 fn a_full_disk_refuses_publishes_but_not_acks_and_reads_until_there_is_space() {
-    let (disk, mut node) = (SmallDisk::can_mount().then(SmallDisk::mount), Node::new());
+    let disk = SmallDisk::can_mount().then(SmallDisk::mount);
+    let mut node = Node::new();
     let strace;
     if let Some(disk) = &disk {
         node.data = disk.join("data");
@@ -296,8 +298,8 @@ mod release {
         let crashes_at_rename = |n: &u32| {
             thread::scope(|scope| {
                 scope.spawn(|| cluster.publish_megabytes(40).unwrap());
-                let (mut node, began) =
-                    (start(&format!("rename:signal=KILL:when={n}")), Instant::now());
+                let mut node = start(&format!("rename:signal=KILL:when={n}"));
+                let began = Instant::now();
                 wait_until(secs(20), || node.ended().is_some() || secs(10) < began.elapsed());
                 node.terminate().signal() == Some(9)
             })
@@ -312,9 +314,10 @@ mod release {
         };
         // The last trim can come between two reads.
         let n_retained = eventually(secs(120), || {
-            let (old, new) = (retained("n1"), retained(&new));
+            let old = retained("n1");
+            let new = retained(&new);
             if old == new { Ok(new.len()) } else { Err((old.len(), new.len())) }
         });
-        assert!(500 < n_retained, "{n_retained}");
+        assert!(n_retained > 500, "{n_retained}");
     }
 }

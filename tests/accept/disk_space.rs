@@ -20,7 +20,8 @@ struct SmallNode {
 impl SmallNode {
     fn of_each_size() -> impl Iterator<Item = Self> {
         sized(&[150][..], &[150, 230, 400, 1_000]).iter().map(|&size_mib| {
-            let (disk, mut node) = (SmallDisk::with_mib(size_mib), Node::new());
+            let disk = SmallDisk::with_mib(size_mib);
+            let mut node = Node::new();
             node.data = disk.join("data");
             node.start(test_node("hoard", node.folder.path()));
             node.run("topic create t");
@@ -116,7 +117,8 @@ fn state_waits_at_the_limit_of_its_group_until_there_is_room() {
 #[test]
 #[ignore = "acceptance"]
 fn services_work_off_a_full_topic_to_which_they_emit() {
-    let (disk, mut node) = (SmallDisk::with_mib(150), Node::new());
+    let disk = SmallDisk::with_mib(150);
+    let mut node = Node::new();
     node.data = disk.join("data");
     node.start(test_node("pages", node.folder.path()));
     let small = SmallNode { node, disk, size_mib: 150 };
@@ -137,8 +139,8 @@ fn services_work_off_a_full_topic_to_which_they_emit() {
 
     node.run("group resume copier");
     eventually(secs(120), || {
-        let (problem, error) =
-            (small.problem("disk_share_used_up"), group("copier")["last_error"].to_string());
+        let problem = small.problem("disk_share_used_up");
+        let error = group("copier")["last_error"].to_string();
         let is_named = problem.as_ref().is_some_and(|it| it.contains("to full topics: copier"));
         (is_named && error.contains("its share of the disk")).then_some(()).ok_or((problem, error))
     });

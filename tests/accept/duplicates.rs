@@ -22,11 +22,13 @@ struct Answer {
 /// Publishes `n_ids` events, a multiple of 25, to the topic `t`. Each must be stored once, at the
 /// offset that all its answers name.
 pub(crate) fn assert_stored_once_while_leaders_are_killed(cluster: &Cluster, n_ids: u64) {
-    let (mut answers, n_failed) = (Vec::new(), AtomicU64::new(0));
+    let mut answers = Vec::new();
+    let n_failed = AtomicU64::new(0);
     let n_per_kill = n_ids / KILLS;
     for first in (0..KILLS).map(|round| round * n_per_kill) {
         let leader = cluster.leader();
-        let (pid, ports) = (cluster.pid(&leader), NODES.map(|node| cluster.port(node)));
+        let pid = cluster.pid(&leader);
+        let ports = NODES.map(|node| cluster.port(node));
         let next = AtomicU64::new(0);
         let publisher = |(), _: &dyn Fn() -> bool| {
             let mut answers = Vec::new();
@@ -66,7 +68,7 @@ pub(crate) fn assert_stored_once_while_leaders_are_killed(cluster: &Cluster, n_i
         }
     }
     let n_failed = n_failed.into_inner();
-    assert!(KILLS <= n_failed, "the kills have met no request");
+    assert!(n_failed >= KILLS, "the kills have met no request");
     println!(
         "{n_ids} ids, each stored once; {KILLS} leaders killed; {n_failed} requests failed; \
          {} answers said duplicate; {} ids were stored by a request that failed",

@@ -52,7 +52,8 @@ impl Shop {
     fn publish(&mut self, customers: impl IntoIterator<Item = String>, ending: &str) {
         let event = |customer: String| {
             self.n_published += 1;
-            let (id, data) = (format!("{customer}-{}", self.n_published), moved(&customer, ending));
+            let id = format!("{customer}-{}", self.n_published);
+            let data = moved(&customer, ending);
             json!({"id": id, "type": "customer.moved.v1", "key": customer, "headers": [["user", customer]], "data": data})
         };
         let events: Vec<_> = customers.into_iter().map(event).collect();
@@ -106,7 +107,8 @@ impl Shop {
 
     /// A follower is down all the time, and the leader is killed after each of these pauses.
     fn erase_under_kills(&self, pauses: &[Duration]) {
-        let (cluster, before) = (&self.cluster, self.data_of_others());
+        let cluster = &self.cluster;
+        let before = self.data_of_others();
         cluster.wait_for_text(ERASE, "T0315");
         let absent = cluster.with_role("follower");
         cluster.run(&format!("kill {absent}"));

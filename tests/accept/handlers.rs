@@ -66,7 +66,8 @@ fn sorted<T: Ord>(mut values: Vec<T>) -> Vec<T> {
 #[test]
 fn events_that_panic_become_dead_letters_and_are_redriven_after_the_fix() {
     const N_KEYS: u64 = 50;
-    let (numbers, is_poison) = (0..sized(2_000, 10_000), |n: &u64| n % 1_000 == 500);
+    let numbers = 0..sized(2_000, 10_000);
+    let is_poison = |n: &u64| n % 1_000 == 500;
     let mut node = Node::new();
     node.start(relaxed(services(&node, "drinkers")));
     let dose = |n| {
@@ -109,8 +110,10 @@ fn disk_bytes(folder: &Path) -> u64 {
 fn supervise(node: &mut Node, n_orders: u64) -> std::ops::Range<u64> {
     /// A node without progress for this long is killed, as by an orchestrator whose probe fails.
     const STALL: Duration = secs(3);
-    let (began, mut new) = (Instant::now(), n_orders..n_orders);
-    let (mut n_settled, mut changed) = (0, Instant::now());
+    let began = Instant::now();
+    let mut new = n_orders..n_orders;
+    let mut n_settled = 0;
+    let mut changed = Instant::now();
     while n_settled < n_orders as usize {
         assert!(began.elapsed() < secs(120), "only {n_settled} orders are settled");
         sleep(millis(50));
@@ -127,8 +130,9 @@ fn supervise(node: &mut Node, n_orders: u64) -> std::ops::Range<u64> {
         let n_dead = page["dead_letters"].as_array().unwrap().len();
         let n_now = handled(&node.folder).range(..n_orders).count() + n_dead;
         if n_now != n_settled {
-            (n_settled, changed) = (n_now, Instant::now());
-        } else if STALL < changed.elapsed() {
+            n_settled = n_now;
+            changed = Instant::now();
+        } else if changed.elapsed() > STALL {
             node.kill();
             node.spawn(services(node, "payment"));
             changed = Instant::now();
@@ -229,7 +233,8 @@ mod slow {
     fn scheduled_events_come_and_are_never_early_although_the_node_is_killed() {
         const N_EVENTS: usize = 10_000;
         let mut node = node_with("reminders");
-        let (mut rng, began) = (SplitMix::new(7), Instant::now());
+        let mut rng = SplitMix::new(7);
+        let began = Instant::now();
         let reminder = |number| {
             let delay = format!("{}ms", rng.below(60_000));
             json!({ "type": "reminder.due.v1", "deliver_at": delay, "data": { "number": number } })
@@ -254,7 +259,7 @@ mod slow {
         let [least, median, p99, most] =
             [0, 50, 99, 100].map(|it| late_ms[(N_EVENTS - 1) * it / 100]);
         println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
-        assert!(0 <= least);
+        assert!(least >= 0);
     }
 
     mod alone {
@@ -264,7 +269,8 @@ mod slow {
         #[test]
         #[ignore = "slow"]
         fn one_poison_event_never_has_two_nodes_down() {
-            let (cluster, deadline) = (Cluster::new(&[RELAXED]), Instant::now() + secs(150));
+            let cluster = Cluster::new(&[RELAXED]);
+            let deadline = Instant::now() + secs(150);
             let node = test_node("payment", cluster.folder.path());
             let mut up = cluster.up("-n 3 --");
             up.env("TIDINGS_NODE__DRAIN_TIMEOUT", format!("{DRAIN_TIMEOUT:?}"));
@@ -310,8 +316,8 @@ mod slow {
             node.stop();
             node.start(second);
 
-            let (images, n_requests) =
-                (noise(60 * (16 << 10)), published_bytes / (60 * (16 << 10)));
+            let images = noise(60 * (16 << 10));
+            let n_requests = published_bytes / (60 * (16 << 10));
             let scan = |number: u64| {
                 let image = &images[number as usize % 60 * (16 << 10)..][..16 << 10];
                 let data = format!(r#"{{"number":{number},"image":"{image}"}}"#);

@@ -30,7 +30,8 @@ impl Nodes {
         nodes.wait_until_stored("n1", "first");
         nodes.wait_for_event("n2", "first");
         nodes.wait_for_event("n3", "first");
-        let (leader, mut names) = (nodes.cluster.leader(), NODES);
+        let leader = nodes.cluster.leader();
+        let mut names = NODES;
         names.sort_by_key(|name| *name != leader);
         (nodes, names)
     }
@@ -93,8 +94,8 @@ fn only_one_good_copy() -> (Nodes, [&'static str; 3]) {
 
     // Leaves the disk as a crash right after the event would, and flips a bit in the event.
     let path = nodes.cluster.file(second, "data/log/0000000000000000.seg");
-    let (bytes, segment) =
-        (fs::read(&path).unwrap(), File::options().write(true).open(path).unwrap());
+    let bytes = fs::read(&path).unwrap();
+    let segment = File::options().write(true).open(path).unwrap();
     let find = |part: &[u8], from| (from..bytes.len()).find(|at| bytes[*at..].starts_with(part));
     let event = find(b"precious", 0).unwrap();
     if let Some(next_frame) = find(b"TFRM", event) {

@@ -232,7 +232,8 @@ mod slow {
         let mut instance = bus.start_welcome("1.0");
         bus.instance("1.0", "ready");
         bus.node.kill();
-        let (_other, began) = (Node::started(serve(&bus.address)), Instant::now());
+        let _other = Node::started(serve(&bus.address));
+        let began = Instant::now();
         assert!(!instance.wait(PATIENCE).success());
         println!("the instance has exited after {:?}", began.elapsed());
         assert_contains(&instance.log(), "as after a restore");

@@ -118,7 +118,8 @@ fn certificates_are_renewed_and_get_a_new_authority() {
     let dir = folder.join(".tidings/certs");
     let read = |path: &str| fs::read(dir.join(path)).unwrap();
     let made = certs(&folder, "dev").json();
-    let (authority, first) = (read("ca.crt"), read("n2/tls.crt"));
+    let authority = read("ca.crt");
+    let first = read("n2/tls.crt");
     certs(&folder, "dev --renew").json();
     assert!(read("n2/ca.crt") == authority && read("n2/tls.crt") != first);
 

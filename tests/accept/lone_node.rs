@@ -44,7 +44,8 @@ fn each_kind_of_bad_input_has_its_own_status_and_stores_nothing() {
     let post = |topic, content_type, body: &[u8]| {
         node.post(&format!("/v1/topics/{topic}/events"), content_type, body).unwrap()
     };
-    let (json, good) = ("application/json", r#"{"type":"a.v1","data":{}}"#);
+    let json = "application/json";
+    let good = r#"{"type":"a.v1","data":{}}"#;
     let large = json!({ "type": "a.v1", "data": "x".repeat(1_100_000) }).to_string();
     assert_eq!(post("none", json, good.as_bytes()).status, 404);
     assert_eq!(post("t", json, large.as_bytes()).status, 413);

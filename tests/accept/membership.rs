@@ -13,7 +13,8 @@ fn publish(nodes: &impl Cli, n_events: u64) {
 
 /// Three nodes that `tidings up` has started over the data of a lone node with five events.
 fn grown_cluster() -> Cluster {
-    let (cluster, mut lone) = (Cluster::new(&[RELAXED]), Node::new());
+    let cluster = Cluster::new(&[RELAXED]);
+    let mut lone = Node::new();
     lone.data = cluster.folder.join(".tidings");
     lone.start(cluster.command("serve --quiet"));
     lone.run("topic create t");

@@ -21,7 +21,8 @@ impl Prometheus {
     fn scraping(node: &Node) -> Self {
         let settings = SETTINGS.replace("15s", "1s").replace("7270", &node.port.to_string());
         node.folder.write("alerts.yml", ALERTS);
-        let (port, mut command) = (free_port(), tool("prometheus", "apt-get install prometheus"));
+        let port = free_port();
+        let mut command = tool("prometheus", "apt-get install prometheus");
         command.arg("--config.file").arg(node.folder.write("prometheus.yml", settings));
         command.arg("--storage.tsdb.path").arg(node.folder.join("prometheus"));
         command.arg(format!("--web.listen-address=127.0.0.1:{port}"));

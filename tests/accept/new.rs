@@ -47,7 +47,8 @@ fn a_packed_library_is_copied_into_the_project() {
     fs::hard_link(binary(), bin.join("tidings")).unwrap();
     fs::write(library.join("file"), "packed").unwrap();
 
-    let (folder, mut command) = (Folder::new(), Command::new(bin.join("tidings")));
+    let folder = Folder::new();
+    let mut command = Command::new(bin.join("tidings"));
     command.args(["new", "billing", "--lang", "rust"]).current_dir(folder.path()).text();
     assert_eq!(text_of(folder.join("billing/vendor/runtime/file")), "packed");
     assert_contains(&text_of(folder.join("billing/Cargo.toml")), r#"path = "vendor/runtime/"#);

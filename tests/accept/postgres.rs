@@ -45,7 +45,8 @@ impl Postgres {
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         authority.distinguished_name.push(DnType::CommonName, "test authority");
         let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap());
-        let (authority, key) = (authority.unwrap(), KeyPair::generate().unwrap());
+        let authority = authority.unwrap();
+        let key = KeyPair::generate().unwrap();
         let server = CertificateParams::new(["localhost".to_owned()]).unwrap();
 
         let folder = Folder::public();
@@ -134,7 +135,8 @@ pub(crate) struct PgBouncer {
 
 impl PgBouncer {
     pub(crate) fn before(postgres: &Postgres) -> Self {
-        let (folder, port) = (Folder::public(), free_port());
+        let folder = Folder::public();
+        let port = free_port();
         let server = Server::start("pgbouncer", &folder, port, &[postgres.port.to_string()]);
         print!("{}", tool("pgbouncer", ".ci/install-tools").arg("--version").text());
         Self { _server: server, _folder: folder, port }

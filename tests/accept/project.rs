@@ -44,7 +44,8 @@ fn connect(cluster: &Cluster, instance: &str) -> Connection {
 
 /// Returns the path at which `users` shows the new user.
 pub(crate) fn sign_up(cluster: &Cluster, instance: &str) -> String {
-    let (mut users, user) = (connect(cluster, instance), r#"{"email":"ada@example.org"}"#);
+    let mut users = connect(cluster, instance);
+    let user = r#"{"email":"ada@example.org"}"#;
     let response = RUNTIME.block_on(users.post("/users", JSON, user)).unwrap();
     let created: Value = response.success().unwrap().json().unwrap();
     format!("/users/{}", created["user_id"].as_str().unwrap())

@@ -169,7 +169,7 @@ mod instances {
     fn a_hundred_graceful_restarts_repeat_no_event() {
         let report =
             verify("--nodes 3 --instances 3 --for 110s --restart-rolling 1s --kill instance");
-        assert!(100 <= n_faults(&report, &["restart", "instance"]));
+        assert!(n_faults(&report, &["restart", "instance"]) >= 100);
         assert_eq!(report["duplicates"], 0);
     }
 
@@ -180,7 +180,7 @@ mod instances {
         let project = WelcomeProject::new();
         let faults = "--seed 1 --for 60s --kill instance --kill-all-every 8s --scale-every 3s";
         let report = verify(&format!("{} {faults}", project.flag()));
-        assert!(0 < n_faults(&report, &["kill of all"]) && 0 < n_faults(&report, &["to zero"]));
+        assert!(n_faults(&report, &["kill of all"]) > 0 && n_faults(&report, &["to zero"]) > 0);
         assert_eq!((number(&report["refused"]), number(&report["unknown"])), (0, 0));
         assert!(report["outages"]["publish_max_ms"].as_f64().unwrap().floor() <= 500.0);
     }
@@ -190,11 +190,13 @@ mod instances {
 #[ignore = "release"]
 fn a_leader_that_was_suspended_does_not_answer_as_if_it_still_led() {
     let cluster = Cluster::started(&[]);
-    let (mut numbers, mut acknowledged) = (0_u64.., BTreeSet::new());
+    let mut numbers = 0_u64..;
+    let mut acknowledged = BTreeSet::new();
     let mut publish =
         || acknowledged.extend(numbers.next().filter(|n| cluster.publish(*n).is_ok()));
     for duration in [millis(300), secs(2), secs(30)] {
-        let (pid, began) = (cluster.pid(&cluster.leader()), Instant::now());
+        let pid = cluster.pid(&cluster.leader());
+        let began = Instant::now();
         signal(pid, Signal::STOP);
         while began.elapsed() < duration {
             publish();
@@ -226,7 +228,8 @@ fn scheduled_events_are_on_time_among_a_million_pending_events() {
         json!({ "type": "reminder.due.v1", "deliver_at": time_text(at_ms), "data": data })
     };
 
-    let (began, later_ms) = (Instant::now(), wall_ms() + HOUR_MS);
+    let began = Instant::now();
+    let later_ms = wall_ms() + HOUR_MS;
     // The times are in no order, as the times of real reminders.
     let pending = (0..n_pending).map(|n| reminder(n_due + n, later_ms + n * 7_919 % HOUR_MS));
     cluster.publish_all("reminders", pending).unwrap();
@@ -256,7 +259,8 @@ fn twenty_thousand_repeated_ids_are_stored_once() {
 fn a_node_joins_a_large_log_under_load() {
     let cluster = Cluster::started(&[("TIDINGS_RETENTION__BYTES", "1GiB")]);
     cluster.publish_megabytes(2_200).unwrap();
-    let (new, servers) = (cluster.add_node(), cluster.at(&NODES));
+    let new = cluster.add_node();
+    let servers = cluster.at(&NODES);
     let publish = |(), goes_on: &dyn Fn() -> bool| {
         while goes_on() {
             sleep(secs(1));
@@ -309,7 +313,8 @@ fn many_dead_letters_stop_no_healthy_key_and_are_listed_quickly() {
     }
 
     // Each event fails again, and a healthy order must not wait for the end of the redrive.
-    let (began, mut redrive) = (Instant::now(), node.command("-o json dead redrive payment --all"));
+    let began = Instant::now();
+    let mut redrive = node.command("-o json dead redrive payment --all");
     let redrive = std::thread::spawn(move || redrive.json());
     wait_until(secs(60), || n_dead < n_lines("starts"));
     node.post_events("orders", [order(n_orders)]).unwrap();

@@ -153,13 +153,13 @@ mod slow {
         let callers = Callers { ports: NODES.map(|node| cluster.port(node)), n_repeats: 0.into() };
         let mut clicks = Vec::new();
         for round in 0..n_kills {
-            let (leader, orders) =
-                (cluster.leader(), round * n_orders / n_kills..(round + 1) * n_orders / n_kills);
+            let leader = cluster.leader();
+            let orders = round * n_orders / n_kills..(round + 1) * n_orders / n_kills;
             clicks.extend(callers.click_twice(orders, cluster.pid(&leader)));
             cluster.run(&format!("revive {leader}"));
         }
-        let (causes, n_repeats) =
-            (causes(&cluster, n_orders), callers.n_repeats.load(Ordering::Relaxed));
+        let causes = causes(&cluster, n_orders);
+        let n_repeats = callers.n_repeats.load(Ordering::Relaxed);
         let all = || clicks.iter().flat_map(|(order, pair)| pair.iter().map(move |it| (order, it)));
         let n_accepted = all().filter(|(_, (_, is_accepted))| *is_accepted).count();
         let n_wrong = all()

@@ -49,7 +49,9 @@ fn without_any_descriptor_publishing_pauses_and_resumes() {
 
     // A connection that cannot be accepted must not make the node spin.
     let _waiting = node.client();
-    let (began, cpu_time, lines) = (Instant::now(), node.cpu_time(), node.log().lines().count());
+    let began = Instant::now();
+    let cpu_time = node.cpu_time();
+    let lines = node.log().lines().count();
     sleep(secs(3));
     assert!(node.cpu_time() - cpu_time < began.elapsed() / 3);
     assert!(node.log().lines().count() < lines + 20);

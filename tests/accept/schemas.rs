@@ -31,7 +31,8 @@ struct Split {
 }
 
 fn booked(number: u64, payment: &Value) -> Value {
-    let (parcel_id, email) = (Uuid::from_u128(number.into()), format!("user-{number}@example.org"));
+    let parcel_id = Uuid::from_u128(number.into());
+    let email = format!("user-{number}@example.org");
     json!({"parcel_id": parcel_id, "email": email, "grams": number, "payment": payment})
 }
 
@@ -51,7 +52,9 @@ mod release {
 
     /// Events per second, from several clients that each send one request after the other.
     fn rate(node: &Node, topic: &str, body: &str) -> f64 {
-        let (n_requests, port, began) = (by_profile(2, 50), node.port, Instant::now());
+        let n_requests = by_profile(2, 50);
+        let port = node.port;
+        let began = Instant::now();
         thread::scope(|scope| {
             for _ in 0..N_CLIENTS {
                 scope.spawn(|| {

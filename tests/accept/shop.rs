@@ -74,7 +74,7 @@ mod slow {
         let report = verify_in(&folder, &flags).end().json();
         println!("{report:#}{}", report["final_check"]["output"].as_str().unwrap_or_default());
         assert_eq!((number(&report["missing"]), number(&report["out_of_order"])), (0, 0));
-        assert!(0 < number(&report["faults"]["crash of postgres"]));
+        assert!(number(&report["faults"]["crash of postgres"]) > 0);
         report
     }
 

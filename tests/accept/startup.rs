@@ -38,7 +38,8 @@ fn start_as_n2(cluster: &Cluster, changes: &[(&str, &str)]) -> Process {
 #[test]
 #[ignore = "acceptance"]
 fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
-    let (cluster, other) = (Cluster::started(&[RELAXED]), Cluster::new(&[RELAXED]));
+    let cluster = Cluster::started(&[RELAXED]);
+    let other = Cluster::new(&[RELAXED]);
     other.up("-n 1").text();
     other.run("down");
     let error_with = |changes: &[(&str, &str)]| {
@@ -65,7 +66,8 @@ fn a_node_with_a_wrong_directory_or_address_is_refused_with_the_reason() {
 fn a_directory_of_an_older_format_is_refused_and_left_as_it_is() {
     const IDENTITY_OF_FORMAT_2: &str =
         "VElETg0X8HACAAAAAQAAAAtj0XfexG/TSn9qhhws8KwBAAAAAAAAAAAAAAAAAAAAEBEAAAAAAAA=";
-    let (mut node, identity) = (Node::new(), BASE64_STANDARD.decode(IDENTITY_OF_FORMAT_2).unwrap());
+    let mut node = Node::new();
+    let identity = BASE64_STANDARD.decode(IDENTITY_OF_FORMAT_2).unwrap();
     fs::create_dir_all(node.data.join("log")).unwrap();
     let identity_file = node.folder.write("data/IDENTITY", &identity);
     let segment = node.folder.write("data/log/0000000000000000.seg", "events\n");

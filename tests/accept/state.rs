@@ -69,7 +69,8 @@ fn keys_are_read_and_listed(cluster: &Cluster) {
     for (list, n_items) in [("state ls carts", 5), ("state ls carts --timers --prefix a", 4)] {
         let told = cluster.command(&format!("{list} --limit 1")).exits_with(0).stderr;
         let cursor = line_after(&told, "--cursor ");
-        let (all, rest) = (keys_of(list), keys_of(&format!("{list} --cursor {cursor}")));
+        let all = keys_of(list);
+        let rest = keys_of(&format!("{list} --cursor {cursor}"));
         assert_eq!(all.as_array().unwrap().len(), n_items);
         assert_eq!(all.as_array().unwrap()[1..], rest.as_array().unwrap()[..]);
     }

@@ -181,13 +181,14 @@ fn retries_follow_the_clock() {
 fn a_rate_limit_follows_the_clock() {
     let node = TestNode::start();
     let plan = json!({"handlers": [{"topic": "t"}], "limit": {"per_second": 1}});
-    let (ack, began_ms) = (|_: &Value| json!({"outcome": "ack"}), node.advance(0));
+    let ack = |_: &Value| json!({"outcome": "ack"});
+    let began_ms = node.advance(0);
     let times = node.serve(&plan, ack, || {
         post_events(node.port, "t", (0..30).map(|n| json!({"type": "a.v1", "data": n}))).unwrap();
         node.advance(MINUTE_MS);
     });
     assert_eq!(times.len(), 30);
-    assert!(28_000 < times[29] - began_ms, "{times:?}");
+    assert!(times[29] - began_ms > 28_000, "{times:?}");
 }
 
 #[test]

@@ -95,7 +95,8 @@ fn a_trace_continues_from_a_client_through_a_consumer_over_http() {
             if lease["lease"].is_string() { Ok(lease) } else { Err(lease) }
         });
         seen.push(header(&lease["events"][0], "traceparent").to_owned());
-        (outcome["topic"], outcome["offset"]) = ("orders".into(), 0.into());
+        outcome["topic"] = "orders".into();
+        outcome["offset"] = 0.into();
         post(
             &format!("/v1/leases/{}", lease["lease"].as_str().unwrap()),
             json!({"outcomes": [outcome]}),

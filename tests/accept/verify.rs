@@ -17,7 +17,7 @@ pub(crate) fn assert_demo_settles(demo: &mut Command) -> Folder {
     let report = demo.args(["-o", "json", "--data"]).arg(folder.join("data")).json();
     let n_users = number(&report["signed_up"]);
     assert!(
-        0 < n_users && report["mails"] == n_users && report["analytics"] == n_users,
+        n_users > 0 && report["mails"] == n_users && report["analytics"] == n_users,
         "{report}"
     );
     assert_eq!(report["dead_letters"], 0);
@@ -37,7 +37,8 @@ pub(crate) struct WelcomeProject(Folder);
 
 impl WelcomeProject {
     pub(crate) fn new() -> Self {
-        let (folder, program) = (Folder::new(), example("welcome"));
+        let folder = Folder::new();
+        let program = example("welcome");
         let program = program.to_str().unwrap();
         let project = text_of(in_repository("services/welcome/tidings.project.toml"));
         folder.write("project.toml", project.replace("../../target/release/welcome", program));
@@ -73,7 +74,7 @@ pub(crate) fn assert_bank_balances(report: &Value, n_accounts: u64) {
     assert_eq!(audits.iter().map(|audit| number(&audit["nodes"])).collect::<Vec<_>>(), [3, 1]);
     for audit in audits {
         assert_eq!(audit["total_cents"], n_accounts * 10_000);
-        assert!(0 < number(&audit["debits"]) && 0 < number(&audit["holds_expired"]), "{audit}");
+        assert!(number(&audit["debits"]) > 0 && number(&audit["holds_expired"]) > 0, "{audit}");
     }
 }
 
@@ -130,9 +131,9 @@ mod alone {
             let reason = reason.as_str().unwrap();
             assert!(reason.contains("acknowledged") || reason.contains("got no event"), "{reason}");
         }
-        assert!(0 < number(&report["delivered"]) && project.has_run_second_version());
+        assert!(number(&report["delivered"]) > 0 && project.has_run_second_version());
         for parts in [["kill", "instance"].as_slice(), &["cut"], &["scaling"]] {
-            assert!(0 < n_faults(&report, parts), "no fault {parts:?}");
+            assert!(n_faults(&report, parts) > 0, "no fault {parts:?}");
         }
     }
 }
@@ -203,7 +204,7 @@ mod slow {
             verify_relaxed(&format!("--instances 2 --for 13s --rate 60 {faults}")).end().json();
         assert_ne!(report["verdict"], "fail", "{report}");
         assert!(
-            0 < n_faults(&report, &["broken"]) && 0 < n_faults(&report, &["outage"]),
+            n_faults(&report, &["broken"]) > 0 && n_faults(&report, &["outage"]) > 0,
             "{report}"
         );
     }

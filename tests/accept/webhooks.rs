@@ -48,7 +48,8 @@ fn standardwebhooks_1_4_2_verifies_json_binary_data_and_a_rotation_over_https() 
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let certificate = node.folder.write("receiver.crt", own.cert.pem());
     let key = node.folder.write("receiver.key", own.signing_key.serialize_pem());
-    let (old, new) = (new_secret(), new_secret());
+    let old = new_secret();
+    let new = new_secret();
     let mut webhooks = Vec::new();
     let receivers = ["py", "cjs"].map(|name| {
         let port = free_port().to_string();
@@ -128,9 +129,12 @@ fn failures_are_shown_with_the_answer_and_without_credentials() {
         let quoted = head.lines().filter(|line| line.contains("sesame") || line.contains(BASIC));
         answer("404 Not Found", &format!("no route for {}", quoted.collect::<Vec<_>>().join(" ")))
     });
-    let proxy = answering(|head| match head.starts_with("POST http://crm.invalid/") {
-        true => answer("200 OK", ""),
-        false => answer("502 Bad Gateway", ""),
+    let proxy = answering(|head| {
+        if head.starts_with("POST http://crm.invalid/") {
+            answer("200 OK", "")
+        } else {
+            answer("502 Bad Gateway", "")
+        }
     });
     let cases = [
         ("echo", echo, "404 Not Found no route for POST /***?***=***"),

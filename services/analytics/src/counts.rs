@@ -99,7 +99,8 @@ impl Counts {
             let mut totals = Totals::default();
             for row in tables.open_table(COUNTS)?.iter()? {
                 let (name, count) = row?;
-                let (name, count) = (name.value(), count.value());
+                let name = name.value();
+                let count = count.value();
                 match name.split_once('/') {
                     Some(("day", day)) => drop(totals.by_day.insert(day.to_owned(), count)),
                     Some(("domain", domain)) => {

@@ -102,7 +102,8 @@ struct Sent {
 impl Outbox {
     /// Uses this file, which is created if it does not exist.
     pub fn at(path: impl Into<PathBuf>) -> Self {
-        let (open, syncing) = (Mutex::default(), tokio::sync::Mutex::default());
+        let open = Mutex::default();
+        let syncing = tokio::sync::Mutex::default();
         Self { shared: Arc::new(Shared { path: path.into(), open, syncing }) }
     }
 }
@@ -179,7 +180,8 @@ impl Shared {
         else {
             return Err(OutboxError::SyncFailed);
         };
-        let (file, end) = (Arc::clone(&lines.file), lines.len);
+        let file = Arc::clone(&lines.file);
+        let end = lines.len;
         // The lock is released during the sync, so that others can append lines for the next one.
         drop(opening);
         let synced = file.sync_data();

@@ -15,7 +15,8 @@ use crate::outbox::{Outbox, OutboxError};
 use crate::service::Notifications;
 
 fn signed_up(n: usize) -> UserSignedUp {
-    let (user_id, email) = (format!("u-{n}"), format!("u-{n}@example.org"));
+    let user_id = format!("u-{n}");
+    let email = format!("u-{n}@example.org");
     UserSignedUp { user_id, email, name: "Ada".to_owned() }
 }
 

@@ -80,7 +80,9 @@ impl Orders {
             return Err(Failure::skip("the order was placed before"));
         }
         let OrderPlaced { order_id, cents, items } = event;
-        (order.cents, order.items, order.status) = (cents, items, Status::Unpaid);
+        order.cents = cents;
+        order.items = items;
+        order.status = Status::Unpaid;
         cx.emit(OrderAccepted { order_id, cents });
         cx.cancel_expiry();
         cx.set_timer(UNPAID, PAY_WITHIN);
@@ -145,7 +147,8 @@ impl Orders {
     }
 
     async fn failed(&mut self, order: &mut Order, event: ParcelFailed, cx: &mut Cx) -> Handled {
-        let (payment_id, cents) = (order.payment_id()?, order.cents);
+        let payment_id = order.payment_id()?;
+        let cents = order.cents;
         cx.emit(RefundDue { order_id: event.order_id.clone(), payment_id, cents });
         order.cancel(event.order_id, event.reason, cx);
         Ok(())

@@ -16,8 +16,10 @@ fn delivery(id: &str, count: u32) -> RestockRequest {
 /// A repeated call must not add its delivery twice, and a refused call must add nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_and_events_change_the_same_state() {
-    let (data, mut config) = (tempfile::tempdir().unwrap(), Config::default());
-    (config.node.data_dir, config.http.port) = (data.path().to_owned(), 0);
+    let data = tempfile::tempdir().unwrap();
+    let mut config = Config::default();
+    config.node.data_dir = data.path().to_owned();
+    config.http.port = 0;
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let node = tidings_stock::add_to(Node::with(config), listener).start().await.unwrap();

@@ -161,7 +161,9 @@ async fn fill(
 async fn check(client: &impl Client, place: &str, n_messages: u64) -> Result<()> {
     let mut next_of: HashMap<String, u64> = HashMap::new();
     let mut seen = HashSet::new();
-    let (mut read, mut out_of_order, mut repeated) = (0, 0, 0);
+    let mut read = 0;
+    let mut out_of_order = 0;
+    let mut repeated = 0;
     let each = |key: &str, payload: &[u8]| {
         let number: u64 = str::from_utf8(payload).expect("digits").parse().expect("a number");
         let next = next_of.entry(key.to_owned()).or_default();

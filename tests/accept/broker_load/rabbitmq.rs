@@ -60,7 +60,8 @@ impl Client for RabbitMq {
             let properties =
                 BasicProperties::default().with_delivery_mode(PERSISTENT).with_headers(table);
             let options = BasicPublishOptions { mandatory: true, ..Default::default() };
-            let (exchange, key) = (place.into(), key.into());
+            let exchange = place.into();
+            let key = key.into();
             sent.push(
                 self.channel.basic_publish(exchange, key, options, &payload, properties).await?,
             );
@@ -79,7 +80,8 @@ impl Client for RabbitMq {
         n: u64,
         mut each: impl FnMut(&str, &[u8]) + Send,
     ) -> Result<()> {
-        let (options, none) = (BasicConsumeOptions::default(), FieldTable::default());
+        let options = BasicConsumeOptions::default();
+        let none = FieldTable::default();
         let mut messages =
             self.channel.basic_consume(place.into(), "".into(), options, none).await?;
         for _ in 0..n {

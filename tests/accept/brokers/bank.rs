@@ -43,14 +43,14 @@ mod alone {
             || report = verify(&flags),
         );
         println!("the broker was killed {n_kills} times");
-        assert!(0 < n_kills);
+        assert!(n_kills > 0);
 
         let audit = &report["audits"][0];
         assert_eq!([number(&audit["nodes"]), number(&audit["total_cents"])], [6, 1_000 * 10_000]);
-        assert!(0 < number(&audit["crossed"]) && 0 < number(&audit["holds_expired"]), "{audit}");
+        assert!(number(&audit["crossed"]) > 0 && number(&audit["holds_expired"]) > 0, "{audit}");
         assert_eq!(n_faults(&report, &["other ids"]), 2);
         let n_with_cell = n_faults(&report, &["whole cell"]);
-        assert!(6 <= n_with_cell && n_with_cell < n_faults(&report, &["kill"]), "{report}");
-        assert!(!is_full_size() || 0 < number(&audit["repeats_dropped"]), "no repeat was provoked");
+        assert!(n_with_cell >= 6 && n_with_cell < n_faults(&report, &["kill"]), "{report}");
+        assert!(!is_full_size() || number(&audit["repeats_dropped"]) > 0, "no repeat was provoked");
     }
 }

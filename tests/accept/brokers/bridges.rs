@@ -14,14 +14,15 @@ use crate::harness::*;
 /// Causes a fault several times, and returns how often. A fault proves little while the bridges
 /// are still connecting, so each fault waits until they copy again.
 fn interrupt(route: &mut Route, node: &mut Node, fault: fn(&mut Route, &mut Node)) -> u64 {
-    let (n_faults, mut n_while_copying) = (sized(3, 12), 0);
+    let n_faults = sized(3, 12);
+    let mut n_while_copying = 0;
     for _ in 0..n_faults {
         route.wait_for_progress(node, n_read);
         n_while_copying += u64::from(n_written(node) < route.n_messages);
         fault(route, node);
     }
     println!("{n_while_copying} of {n_faults} faults came while the node copied");
-    assert!(0 < n_while_copying || !is_full_size());
+    assert!(n_while_copying > 0 || !is_full_size());
     n_faults
 }
 
@@ -55,8 +56,10 @@ pub(super) fn assert_kills_lose_nothing(kind: Kind) {
 #[test]
 #[ignore = "broker"]
 fn a_trace_continues_through_bridges() {
-    let (broker, collector) = (Broker::any(Kind::chosen()), Collector::start("http"));
-    let (mut node, place) = (Node::new(), new_place());
+    let broker = Broker::any(Kind::chosen());
+    let collector = Collector::start("http");
+    let mut node = Node::new();
+    let place = new_place();
     let settings = bridge("out", &broker.url, "write", &place, "orders")
         + "create = true\n"
         + &bridge("in", &broker.url, "read", &place, "returned");
@@ -122,7 +125,8 @@ fn a_message_that_does_not_match_its_schema_is_kept_among_the_refused_messages()
     becomes(PATIENCE, json!([1, 3]), grams);
     wait_until(PATIENCE, || node.events("bridge.in.refused").len() == 2);
     let refused = node.events("bridge.in.refused");
-    let (report, whole) = (&refused[0]["data"], &refused[1]);
+    let report = &refused[0]["data"];
+    let whole = &refused[1];
     assert_contains(&report["reason"].to_string(), "#/data/grams is not of type");
     assert_eq!([&report["type"], &refused[0]["key"], &whole["key"]], ["a.v1", "k", "k"]);
     assert!(whole["data"]["grams"] == heavy);
@@ -203,7 +207,8 @@ mod alone {
         let route = Route::new(Broker::any(Kind::chosen()));
         // Kafka notices a crash after `session.timeout.ms`.
         let takeover_max = secs(if route.broker.kind == Kind::Kafka { 11 } else { 4 });
-        let (cluster, suspension) = (three_nodes(&route), sized(secs(4), secs(10)));
+        let cluster = three_nodes(&route);
+        let suspension = sized(secs(4), secs(10));
         // Messages keep coming until the last fault is over.
         let mut feeder = route.broker.load("fill", &route.source, route.n_messages);
         feeder.arg((3 * (takeover_max + suspension + secs(2))).as_secs().to_string());
@@ -277,9 +282,11 @@ mod release {
     fn bridges_keep_up_with_the_client_of_the_broker() {
         let mut route = Route { n_messages: 300_000, ..Route::new(Broker::any(Kind::chosen())) };
         let rounds = [(); 3].map(|()| {
-            let (mut node, n_messages) = (Node::new(), route.n_messages);
+            let mut node = Node::new();
+            let n_messages = route.n_messages;
             let mut renew = || {
-                (route.source, route.target) = (new_place(), new_place());
+                route.source = new_place();
+                route.target = new_place();
                 route.broker.fill(&route.source, n_messages);
                 [route.bridge_in(), route.bridge_out()]
             };
@@ -301,19 +308,20 @@ mod release {
         };
         let (in_min, out_min) =
             if route.broker.kind == Kind::Kafka { (0.3, 0.2) } else { (0.4, 0.5) };
-        assert!(in_min <= median(0) / median(1) && out_min <= median(2) / median(3));
+        assert!(median(0) / median(1) >= in_min && median(2) / median(3) >= out_min);
     }
 
     /// Runs the node until a counter has reached all messages. Returns the counter's growth per
     /// second since its first sample above 0. A command for each sample would cost too much CPU time.
     fn rate(node: &mut Node, settings: &str, path: &str, pointer: &str, n_messages: u64) -> f64 {
         node.serve(settings);
-        let (began, mut samples) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut samples = Vec::new();
         while samples.last().is_none_or(|(n, _)| *n < n_messages) {
             assert!(began.elapsed() < secs(300), "{path} has reached {:?}", samples.last());
             sleep(millis(40));
             let shown = node.get(&format!("/v1/{path}")).unwrap().json().unwrap_or(json!({}));
-            let n = shown.pointer(pointer).and_then(|n| n.as_u64()).filter(|n| 0 < *n);
+            let n = shown.pointer(pointer).and_then(|n| n.as_u64()).filter(|n| *n > 0);
             samples.extend(n.map(|n| (n, Instant::now())));
         }
         node.stop();

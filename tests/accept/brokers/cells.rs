@@ -175,7 +175,7 @@ fn a_sender_that_is_moved_to_the_start_repeats_nothing() {
     assert_both_have(&broker, [&one, &two], 0..11);
     if broker.kind == Kind::Nats {
         let stream = request(&broker, "$JS.API.STREAM.INFO.marks", &[], "");
-        assert!(11 * N_KEYS < number(&stream["state"]["messages"]), "no repeat was sent");
+        assert!(number(&stream["state"]["messages"]) > 11 * N_KEYS, "no repeat was sent");
     }
 }
 
@@ -215,7 +215,8 @@ fn a_message_in_a_wrong_partition_is_kept_among_the_refused_messages() {
 #[ignore = "broker"]
 fn events_wait_if_the_broker_has_another_number_of_partitions() {
     let broker = Broker::own(Kind::chosen_with_log(), "");
-    let (one, mut two) = (broker.start_cell("1/2"), Node::new());
+    let one = broker.start_cell("1/2");
+    let mut two = Node::new();
     publish(&one, 0..1);
     one.bridge_becomes("broker.marks", json!({ "copied": N_KEYS }));
     let mut command = broker.cell_command(&two, "marks", "2/2");
@@ -274,7 +275,8 @@ fn a_new_cell_that_contradicts_the_other_cells_reads_nothing() {
 fn requests_and_state_work_for_own_keys_and_name_the_owner_of_other_keys() {
     let broker = Broker::own(Kind::chosen_with_log(), "");
     let [own, foreign] = [1, 2].map(|cell| broker.keys_of(cell).remove(0));
-    let (mut one, address) = (Node::new(), format!("127.0.0.1:{}", free_port()));
+    let mut one = Node::new();
+    let address = format!("127.0.0.1:{}", free_port());
     let mut command = broker.cell_command(&one, "marks", "1/2");
     command.env("TIDINGS_INSTANCES__LISTEN", &address);
     one.start(command);
@@ -293,7 +295,8 @@ fn requests_and_state_work_for_own_keys_and_name_the_owner_of_other_keys() {
     }
 
     let secret = one.printed("credential create marks --publish marks --consume marks=marks");
-    let (mut instance, mut command) = (Node::new(), test_node("marks", one.folder.path()));
+    let mut instance = Node::new();
+    let mut command = test_node("marks", one.folder.path());
     command.env("TIDINGS_CONNECT", &address).env("TIDINGS_CREDENTIAL", secret.trim());
     instance.spawn(command);
     wait_until(PATIENCE, || instance.get("/readyz").is_ok_and(|it| it.status == 200));
@@ -422,7 +425,8 @@ fn a_topic_that_is_no_longer_listed_is_a_problem_and_its_events_wait() {
 #[ignore = "broker"]
 fn a_restored_cell_counts_the_events_that_it_has_emitted_to_itself_once() {
     let broker = Broker::own(Kind::chosen_with_log(), FORGETFUL);
-    let (mut only, all) = (broker.start_cell("1/1"), keys().collect::<Vec<_>>());
+    let mut only = broker.start_cell("1/1");
+    let all = keys().collect::<Vec<_>>();
     publish(&only, 0..1);
     only.wait_until_settled();
     only.back_up();

@@ -22,7 +22,8 @@ fn running(cells: &Cluster, names: &str) -> Vec<u64> {
 #[test]
 #[ignore = "broker"]
 fn cells_start_and_stop_together_and_keep_their_number() {
-    let (broker, cells) = (Broker::any(Kind::chosen_with_log()), Cluster::new(&[RELAXED]));
+    let broker = Broker::any(Kind::chosen_with_log());
+    let cells = Cluster::new(&[RELAXED]);
     let _down = Down(&cells);
     let up = format!("up --port 0 -n 1 --broker {}", broker.url);
     assert_contains(&cells.command(&format!("{up} --cells 3")).error(), "topics");
@@ -54,7 +55,8 @@ fn cells_start_and_stop_together_and_keep_their_number() {
 #[test]
 #[ignore = "broker"]
 fn a_project_runs_in_each_cell() {
-    let (broker, cells) = (Broker::any(Kind::chosen_with_log()), Cluster::new(&[RELAXED]));
+    let broker = Broker::any(Kind::chosen_with_log());
+    let cells = Cluster::new(&[RELAXED]);
     let _down = Down(&cells);
     let project = format!(
         r#"nodes = 1

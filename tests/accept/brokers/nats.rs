@@ -164,7 +164,7 @@ fn schedules_are_not_events_and_are_never_consumed() {
     let keys = || node.events("once").iter().map(|event| event["key"].clone()).collect();
     becomes(PATIENCE, vec![json!("once.due")], keys);
     // Each firing has an id of its own.
-    wait_until(PATIENCE, || 3 <= nats.state("target", "messages"));
+    wait_until(PATIENCE, || nats.state("target", "messages") >= 3);
     let refused = json!({ "state": "failing", "last_error": "allow_msg_schedules" });
     node.bridge_becomes("queue", refused.clone());
     nats.wait_for_messages("queue", 1);
@@ -327,7 +327,8 @@ fn a_leader_that_wakes_up_neither_repeats_messages_nor_stops_the_next_leader() {
     becomes(PATIENCE, 100, || n_read(&cluster));
     let leader = cluster.leader();
     let others: Vec<_> = NODES.into_iter().filter(|node| *node != leader).collect();
-    let (others, suspended) = (cluster.at(&others), cluster.pid(&leader));
+    let others = cluster.at(&others);
+    let suspended = cluster.pid(&leader);
     signal(suspended, Signal::STOP);
     route.broker.fill(&route.source, 100);
     becomes(secs(60), 200, || n_read(&others));

@@ -203,7 +203,8 @@ fn new_streams_and_consumers_are_replicated_and_a_single_replica_is_reported() {
     let n_followers = |stream, consumer| {
         cluster.consumer(stream, consumer)["cluster"]["replicas"].as_array().map_or(0, Vec::len)
     };
-    let (mut node, mut cell) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut cell = Node::new();
     let settings = [
         cluster.broker_table(),
         cluster.bridge("read", "source"),
@@ -236,7 +237,8 @@ fn new_streams_and_consumers_are_replicated_and_a_single_replica_is_reported() {
 fn dead_letters_get_the_replicas_of_their_topic_and_services_and_cells_report_a_single_one() {
     let cluster = NatsCluster::start();
     cluster.create("orders", json!({ "subjects": ["orders.0.>"], "num_replicas": 1 }));
-    let (mut node, mut cell) = (Node::new(), Node::new());
+    let mut node = Node::new();
+    let mut cell = Node::new();
     node.start_payment(&cluster.broker_table());
     let mut command = cluster.servers[0].cell_command(&cell, "marks", "1/1");
     command.env("TIDINGS_BROKER__REPLICAS", "1");

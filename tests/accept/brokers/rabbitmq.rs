@@ -64,7 +64,8 @@ fn only_the_events_that_the_broker_never_takes_become_dead_letters() {
         creating("ids-out", "write", "ids-out", "ids"),
     ];
     let node = Node::serving(&settings.concat());
-    let (small, text) = (|key| json!({ "key": key }), |n_bytes| "a".repeat(n_bytes));
+    let small = |key| json!({ "key": key });
+    let text = |n_bytes| "a".repeat(n_bytes);
     let large = |key| json!({ "key": key, "data": text(100_000) });
     node.publish_fields("large", [large("k"), small("k"), large("b"), small("c")]);
     let with_header = |name, value| json!({ "key": "k", "headers": [[name, value]] });

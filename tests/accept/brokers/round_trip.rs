@@ -37,7 +37,8 @@ client = confluent_kafka.Producer({'test.mock.num.brokers': 1})
 for topic in ('source', 'target'): (broker,) = client.list_topics(topic, 20).brokers.values()
 print(f'listening at {broker.host}:{broker.port}', flush=True)
 signal.pause()";
-    let (folder, mut python) = (Folder::new(), python("confluent-kafka"));
+    let folder = Folder::new();
+    let mut python = python("confluent-kafka");
     python.args(["-c", MOCK_CLUSTER]);
     let cluster = Process::start(python, folder.join("kafka.log"));
     wait_until(PATIENCE, || cluster.log().contains("listening at "));

@@ -160,12 +160,14 @@ impl Route {
 
     #[track_caller]
     fn wait_until_copied(&self, nodes: &impl Cli) {
-        let (mut n_before, mut changed) = (n_written(nodes), Instant::now());
+        let mut n_before = n_written(nodes);
+        let mut changed = Instant::now();
         loop {
             sleep(secs(1));
             let n_now = n_written(nodes);
             if n_now != n_before {
-                (n_before, changed) = (n_now, Instant::now());
+                n_before = n_now;
+                changed = Instant::now();
                 continue;
             }
             // Duplicates can fill the topic before the last messages are read.

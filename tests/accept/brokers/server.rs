@@ -121,7 +121,8 @@ impl Broker {
     /// Like `own`, for a server that also accepts TLS, where it requires a password. Also returns the
     /// URL for TLS, and the settings of a bridge except for the password.
     pub(super) fn protected(kind: Kind) -> (Self, String, String) {
-        let (mut broker, tls_port) = (Self::new(kind), free_port());
+        let mut broker = Self::new(kind);
+        let tls_port = free_port();
         let [ca, cert, key] = write_certificates(&broker.folder);
         let settings = match kind {
             Kind::Nats => format!(
@@ -160,7 +161,8 @@ impl Broker {
 
     /// Starts the server on the data that it had, and waits until it accepts connections.
     pub(super) fn start(&mut self) {
-        let (port, data) = (self.port, self.folder.join("data"));
+        let port = self.port;
+        let data = self.folder.join("data");
         let mut command = tool(self.kind.program(), self.kind.install_command());
         match self.kind {
             Kind::Nats => {
@@ -223,13 +225,16 @@ impl Broker {
     }
 
     fn new(kind: Kind) -> Self {
-        let (port, erlang_ports, folder) = (free_port(), [free_port(), free_port()], Folder::new());
+        let port = free_port();
+        let erlang_ports = [free_port(), free_port()];
+        let folder = Folder::new();
         let url = format!("{}://127.0.0.1:{port}", kind.scheme());
         Self { kind, url, port, server: None, companion: None, erlang_ports, folder }
     }
 
     fn nisshi(&self, port: u16) -> Command {
-        let (mut command, url) = (Command::new("nisshi"), format!("tcp://127.0.0.1:{port}"));
+        let mut command = Command::new("nisshi");
+        let url = format!("tcp://127.0.0.1:{port}");
         command.args(["broker", "--storage-engine", "sqlite://kafka.db"]);
         command.args(["--listener-url", &url, "--advertised-listener-url", &url]);
         command.current_dir(self.folder.path());
@@ -284,8 +289,8 @@ fn write_certificates(folder: &Folder) -> [String; 3] {
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     authority.distinguished_name.push(DnType::CommonName, "tests");
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
-    let (server, key) =
-        (CertificateParams::new(["127.0.0.1".to_owned()]), KeyPair::generate().unwrap());
+    let server = CertificateParams::new(["127.0.0.1".to_owned()]);
+    let key = KeyPair::generate().unwrap();
     let server = server.unwrap().signed_by(&key, &authority).unwrap();
     [("ca.crt", authority.pem()), ("tls.crt", server.pem()), ("tls.key", key.serialize_pem())]
         .map(|(name, pem)| folder.write(name, pem).display().to_string())

@@ -48,7 +48,8 @@ mod alone {
     #[test]
     #[ignore = "broker"]
     fn guarantees_hold_in_a_stream_that_another_program_has_created() {
-        let (broker, stream) = (Broker::any(Kind::Nats), new_place());
+        let broker = Broker::any(Kind::Nats);
+        let stream = new_place();
         broker.fill(&stream, 0);
         verify_at(&broker, &format!("--topic {stream} --kill-every {}", sized("6s", "10s")));
     }

@@ -17,7 +17,8 @@ struct Proxy {
 
 impl Proxy {
     fn start(node: &Node) -> Self {
-        let (port, page) = (free_port(), text_of(in_repository("docs/operations/proxy.md")));
+        let port = free_port();
+        let page = text_of(in_repository("docs/operations/proxy.md"));
         let block = page.split("```").find_map(|block| block.strip_prefix("nginx")).unwrap();
         // Nothing listens at the second address, as if that node were down.
         let documented = block

@@ -11,7 +11,8 @@ const FRAGILE: &str = r#""account":1234567890123456789,"rate":2.0,"size":1e3,"ze
 
 /// Runs a check on a demo without traffic.
 fn with_demo(check: impl FnOnce(&mut Browser, &Node)) {
-    let (mut browser, demo) = (Browser::start(), start_demo("--rate 0"));
+    let mut browser = Browser::start();
+    let demo = start_demo("--rate 0");
     check(&mut browser, &demo);
     // The browser also logs each response with the status 404.
     browser.errors.retain(|error| !error.contains("status of 404"));

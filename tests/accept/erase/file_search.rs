@@ -33,8 +33,8 @@ fn forms_in(path: &Path, marker: &str) -> BTreeSet<&'static str> {
         file => without_empty_pages(file.unwrap()),
     };
     let has_marker = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(marker);
-    let (mut forms, mut rest) =
-        (BTreeSet::from_iter(has_marker(&bytes).then_some("raw")), &bytes[..]);
+    let mut forms = BTreeSet::from_iter(has_marker(&bytes).then_some("raw"));
+    let mut rest = &bytes[..];
     while let [_, next @ ..] = rest {
         if let Some((form, content)) = decompress(rest) {
             forms.extend(has_marker(&content).then_some(form));
@@ -46,7 +46,8 @@ fn forms_in(path: &Path, marker: &str) -> BTreeSet<&'static str> {
 
 /// Segments are mostly zeros, which would take a debug build minutes.
 fn without_empty_pages(file: File) -> Vec<u8> {
-    let (mut reader, mut bytes) = (BufReader::with_capacity(64 * PAGE_BYTES, file), Vec::new());
+    let mut reader = BufReader::with_capacity(64 * PAGE_BYTES, file);
+    let mut bytes = Vec::new();
     while let pages @ [_, ..] = reader.fill_buf().unwrap() {
         pages
             .chunks(PAGE_BYTES)

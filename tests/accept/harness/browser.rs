@@ -76,7 +76,8 @@ impl Browser {
                 }
             }
         });
-        let (errors, requests) = (Vec::new(), Vec::new());
+        let errors = Vec::new();
+        let requests = Vec::new();
         let mut browser = Self {
             process,
             commands,

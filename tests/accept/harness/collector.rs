@@ -14,8 +14,9 @@ pub(crate) struct Collector {
 impl Collector {
     /// `scheme` is `http` or `https`.
     pub(crate) fn start(scheme: &str) -> Self {
-        let (folder, port, mut command) =
-            (Folder::new(), free_port(), python("opentelemetry-proto"));
+        let folder = Folder::new();
+        let port = free_port();
+        let mut command = python("opentelemetry-proto");
         command.arg(in_repository("tests/accept/harness/collector.py")).arg(port.to_string());
         let mut variables = vec![
             ("OTEL_EXPORTER_OTLP_ENDPOINT", format!("{scheme}://127.0.0.1:{port}")),

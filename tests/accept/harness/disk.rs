@@ -92,7 +92,8 @@ impl SmallDisk {
 
     pub(crate) fn with_mib(size_mib: u64) -> Self {
         assert!(Self::can_mount(), "this test needs user namespaces: `unshare -rm true` must work");
-        let (folder, mut command) = (Folder::new(), Command::new("unshare"));
+        let folder = Folder::new();
+        let mut command = Command::new("unshare");
         let script =
             format!(r#"mount -t tmpfs -o size={size_mib}m small "$0" && cd "$0" && echo mounted"#);
         command.args(["-rm", "sh", "-c", &format!("{script} && exec sleep 1h")]).arg(folder.path());
@@ -109,7 +110,8 @@ impl SmallDisk {
     /// Fills the disk until at most this many bytes are free.
     pub(crate) fn fill(&self, left_bytes: u64) {
         let ballast = File::options().create(true).append(true).open(self.join("ballast"));
-        let (mut ballast, step) = (ballast.unwrap(), vec![1; 1 << 20]);
+        let mut ballast = ballast.unwrap();
+        let step = vec![1; 1 << 20];
         // The node also uses space meanwhile.
         let free_bytes = || rustix::fs::statvfs(self.join("")).map(|it| it.f_bavail * it.f_frsize);
         while left_bytes < free_bytes().unwrap() && ballast.write_all(&step).is_ok() {}

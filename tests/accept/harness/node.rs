@@ -163,7 +163,8 @@ pub(crate) fn post_events(
     events: impl IntoIterator<Item: ToString>,
 ) -> Result<Response, ClientError> {
     let lines: Vec<_> = events.into_iter().map(|event| event.to_string()).collect();
-    let (path, body) = (format!("/v1/topics/{topic}/events"), lines.join("\n").into_bytes());
+    let path = format!("/v1/topics/{topic}/events");
+    let body = lines.join("\n").into_bytes();
     let response =
         RUNTIME.block_on(Connection::local(port).post(&path, NDJSON, body))?.success()?;
     assert_eq!(response.status, 201);

@@ -47,7 +47,8 @@ pub(crate) struct SignUps {
 impl SignUps {
     /// Sends this many requests per second while the node responds.
     pub(crate) fn start(node: &Node, rate: u64) -> Self {
-        let (requests, _runtime) = (Arc::default(), RUNTIME.enter());
+        let requests = Arc::default();
+        let _runtime = RUNTIME.enter();
         let (_, address) = watch::channel(vec![Address { incarnation: 1, port: Some(node.port) }]);
         let load = Load::start(N_CONNECTIONS, rate, Duration::MAX, address, |_, client| {
             sign_up(client, Arc::clone(&requests))
@@ -109,7 +110,8 @@ impl Node {
         becomes(secs(60), n_stored, || self.n_counted());
         let mails = self.mails();
         let all = |field| mails.iter().map(|mail| mail[field].as_str().unwrap()).collect();
-        let (addresses, ids): (BTreeSet<_>, BTreeSet<_>) = (all("to"), all("event_id"));
+        let addresses: BTreeSet<_> = all("to");
+        let ids: BTreeSet<_> = all("event_id");
         assert_eq!(ids.len() as u64, n_stored);
         for request in requests.iter().filter(|request| request.outcome != Outcome::Unknown) {
             let is_mailed = addresses.contains(request.email.as_str());

@@ -62,7 +62,8 @@ pub(crate) fn meanwhile<I: Send, T: Send, const N: usize>(
         // A panic of the work drops this as well, so the scope does not wait for ever.
         let working = Arc::new(());
         let threads = items.map(|item| {
-            let (working, background) = (Arc::downgrade(&working), &background);
+            let working = Arc::downgrade(&working);
+            let background = &background;
             scope.spawn(move || background(item, &|| working.strong_count() > 0))
         });
         work();

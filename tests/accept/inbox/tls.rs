@@ -33,7 +33,8 @@ fn assert_connects(url: &str, expected: Result<bool, &str>) {
 #[ignore = "needs PostgreSQL"]
 fn a_wrong_authority_or_name_is_refused_as_by_libpq() {
     let mut postgres = Postgres::with_tls();
-    let (port, ca) = (postgres.port, postgres.ca_file().display().to_string());
+    let port = postgres.port;
+    let ca = postgres.ca_file().display().to_string();
     let url =
         |host: &str, query: &str| format!("postgres://postgres@{host}:{port}/postgres?{query}");
     let (certificate, key) = client_certificate(&postgres.folder);
@@ -96,7 +97,8 @@ fn a_certificate_without_extensions_encrypts_as_with_libpq() {
 
 /// The path of a self-signed certificate for the role `postgres`, and its key.
 fn client_certificate(folder: &Folder) -> (String, KeyPair) {
-    let (mut client, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let mut client = CertificateParams::default();
+    let key = KeyPair::generate().unwrap();
     client.distinguished_name.push(DnType::CommonName, "postgres");
     let path = folder.write("client.crt", client.self_signed(&key).unwrap().pem());
     (path.display().to_string(), key)

@@ -93,7 +93,8 @@ impl Deployment {
     }
 
     pub(super) fn spawn(&self, name: &str) -> Process {
-        let (folder, mut command) = (&self.cluster.folder, self.program());
+        let folder = &self.cluster.folder;
+        let mut command = self.program();
         command.env("TIDINGS_CREDENTIAL_FILE", folder.join("secret"));
         command.env("TIDINGS_PROGRAM_VERSION", name);
         command.current_dir(folder.path());
@@ -129,7 +130,8 @@ impl Deployment {
     /// The cases give each event an id, so a publish can be repeated at the next node.
     #[track_caller]
     pub(super) fn publish(&self, topic: &str, events: impl IntoIterator<Item = Value>) {
-        let (events, mut ports) = (Vec::from_iter(events), self.ports.iter().cycle());
+        let events = Vec::from_iter(events);
+        let mut ports = self.ports.iter().cycle();
         eventually(PATIENCE, || post_events(*ports.next().unwrap(), topic, &events));
     }
 
@@ -230,7 +232,8 @@ impl Deployment {
         for key in (0..N_KEYS).map(|n| format!("series-{n}")) {
             assert_eq!(self.account(&key)["state"]["balance"], n_events / N_KEYS, "{key}");
         }
-        let (mut ended, mut n_starts) = (Vec::new(), 0);
+        let mut ended = Vec::new();
+        let mut n_starts = 0;
         for line in self.journal("series-") {
             let n: u64 = line_after(&line.id, "-").parse().unwrap();
             if line.step == "end" {

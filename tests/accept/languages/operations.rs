@@ -18,7 +18,8 @@ fn processes_of(it: &Deployment, prefix: &str) -> Vec<String> {
 }
 
 pub(super) fn the_status_names_each_process(it: &Deployment) {
-    let (instances, printed) = (it.get("/v1/instances"), it.cluster.printed("status"));
+    let instances = it.get("/v1/instances");
+    let printed = it.cluster.printed("status");
     let versions: BTreeSet<_> = items(&instances).iter().map(|it| it["version"].as_str()).collect();
     assert_eq!(versions, ["blue", "green"].map(Some).into());
     let members = it.get("/v1/groups/jobs")["members"].take();
@@ -43,7 +44,7 @@ pub(super) fn limits_of_concurrency_hold_across_processes(it: &Deployment) {
     let keys = ["tenant-a:1", "tenant-a:2", "tenant-b:1", "tenant-c:1"];
     let holds = keys.map(|key| it.hold(key));
     it.publish("calls", keys.map(|key| event("call.v1", key, key)));
-    wait_until(PATIENCE, || 2 <= it.journal("tenant-").len());
+    wait_until(PATIENCE, || it.journal("tenant-").len() >= 2);
     it.wait_for_backlog("limited", "tenant_limit", 1);
     // Meanwhile, the rate alone would let further events start.
     std::thread::sleep(millis(150));
@@ -105,7 +106,8 @@ pub(super) fn a_broken_process_beside_a_healthy_one_costs_no_dead_letter(languag
 /// The signal comes while one handler runs and further events of its key wait.
 pub(super) fn sigterm_repeats_nothing(language: Language) {
     let it = Deployment::on_one_node(language);
-    let ([mut blue], hold) = (it.start(["blue"]), it.hold("series-50"));
+    let [mut blue] = it.start(["blue"]);
+    let hold = it.hold("series-50");
     it.publish_series(0..300);
     it.wait_for_step("series-50", "start 1");
     signal(blue.pid(), Signal::TERM);
@@ -121,7 +123,8 @@ pub(super) fn sigterm_repeats_nothing(language: Language) {
 
 pub(super) fn sigkill_loses_nothing(language: Language) {
     let it = Deployment::on_one_node(language);
-    let ([blue], hold) = (it.start(["blue"]), it.hold("series-50"));
+    let [blue] = it.start(["blue"]);
+    let hold = it.hold("series-50");
     it.publish_series(0..200);
     it.wait_for_step("series-50", "start 1");
     drop((blue, hold));
@@ -153,7 +156,8 @@ pub(super) fn the_kill_of_a_node_loses_nothing(language: Language) {
 
 /// Three nodes behind nginx, which sends each request to the next node, or for Rust each connection.
 fn behind_a_proxy(language: Language) -> (Deployment, Process) {
-    let (mut it, port) = (Deployment::on(&NODES, language), free_port());
+    let mut it = Deployment::on(&NODES, language);
+    let port = free_port();
     let servers =
         it.program_ports.iter().map(|port| format!("server 127.0.0.1:{port} max_fails=0;"));
     let upstream = format!("upstream nodes {{ {} }}", servers.collect::<Vec<_>>().join(" "));

@@ -72,7 +72,8 @@ pub(super) fn cases_of_two_processes(language: Language) {
 
 /// Goes on after a failure, and names all cases that have failed.
 fn run_all(deployment: &Deployment, cases: &[Case]) {
-    let (language, mut failed) = (deployment.language, Vec::new());
+    let language = deployment.language;
+    let mut failed = Vec::new();
     for (name, case) in cases {
         let began = Instant::now();
         let has_passed = catch_unwind(AssertUnwindSafe(|| case(deployment))).is_ok();

@@ -86,7 +86,8 @@ pub(super) fn a_repeated_request_gets_the_same_reply(it: &Deployment) {
 }
 
 pub(super) fn a_request_that_times_out_is_still_handled(it: &Deployment) {
-    let (hold, request) = (it.hold("eve"), deposit("eve", "eve", 5));
+    let hold = it.hold("eve");
+    let request = deposit("eve", "eve", 5);
     assert_eq!(ask_within(it, &request, 50)["outcome"], "pending");
     drop(hold);
     it.wait_until_settled("accounts");

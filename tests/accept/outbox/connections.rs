@@ -21,7 +21,8 @@ fn assert_password_is_hidden(node: &Node) {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn each_broken_database_is_a_problem_with_its_cause_and_holds_up_no_other() {
-    let (postgres, mut stopped) = (Postgres::started(), Postgres::started());
+    let postgres = Postgres::started();
+    let mut stopped = Postgres::started();
     stopped.crash();
     // The system accepts connections for this socket, and nothing answers them.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -67,7 +67,8 @@ fn events_flow_while_other_transactions_are_open() {
 #[ignore = "needs PostgreSQL"]
 fn a_suspended_relay_neither_holds_up_nor_repeats_its_batch() {
     let postgres = Postgres::started();
-    let (cluster, session) = (start_cluster(&postgres), postgres.session());
+    let cluster = start_cluster(&postgres);
+    let session = postgres.session();
     // Between reading and publishing, a relay notes its refusals in the log.
     session.run(
         "create function stall() returns trigger language plpgsql as
@@ -81,7 +82,8 @@ fn a_suspended_relay_neither_holds_up_nor_repeats_its_batch() {
 
     let leader = cluster.leader();
     let others = cluster.at(&Vec::from_iter(NODES.into_iter().filter(|it| *it != leader)));
-    let (pid, suspended) = (cluster.pid(&leader), cluster.at(&[&leader]));
+    let pid = cluster.pid(&leader);
+    let suspended = cluster.at(&[&leader]);
     signal(pid, Signal::STOP);
     session.run(&(insert_all(11..=20) + "select pg_advisory_unlock(1)"));
     let read =
@@ -117,7 +119,8 @@ fn the_order_holds_when_the_event_is_inserted_first() {
 #[ignore = "needs PostgreSQL"]
 fn writers_that_insert_and_update_in_opposite_orders_do_not_deadlock() {
     let shop = Shop::started();
-    let (inserter, updater) = (shop.begin(&insert(2)), shop.begin(UPDATE_STOCK));
+    let inserter = shop.begin(&insert(2));
+    let updater = shop.begin(UPDATE_STOCK);
     meanwhile(
         [inserter],
         |inserter, _| inserter.run(&format!("{UPDATE_STOCK} commit")),
@@ -156,7 +159,8 @@ fn the_default_wal_level_is_enough_and_a_crash_repeats_nothing() {
 #[ignore = "needs PostgreSQL"]
 fn a_late_commit_waits_for_the_leased_and_retried_event_of_its_key() {
     let shop = Shop::started();
-    let (late, folder) = (shop.begin(&insert(3)), &shop.node.folder);
+    let late = shop.begin(&insert(3));
+    let folder = &shop.node.folder;
     shop.sql(&insert_all(1..=2));
     shop.assert_published(1..=2);
     let handler = "echo $(cat) >>attempts

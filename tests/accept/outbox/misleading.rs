@@ -68,7 +68,8 @@ fn the_relay_skips_the_dead_rows_of_an_old_snapshot_but_no_late_commit() {
         statistics.number("select idx_tup_read from pg_stat_user_indexes where relname = 'outbox'")
     };
     eventually(PATIENCE, || {
-        let (looks_before, read_before) = (n_looks(), n_read());
+        let looks_before = n_looks();
+        let read_before = n_read();
         wait_until(PATIENCE, || n_looks() > looks_before + 20);
         let read_per_look = (n_read() - read_before) / (n_looks() - looks_before);
         (read_per_look < 1_000).then_some(()).ok_or(read_per_look)

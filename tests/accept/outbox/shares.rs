@@ -12,7 +12,9 @@ fn insert_clicks(first: u64, last: u64) -> String {
 #[test]
 #[ignore = "needs PostgreSQL"]
 fn the_rows_of_a_full_topic_wait_in_order_and_hold_up_no_other_topic() {
-    let (postgres, disk, mut node) = (Postgres::started(), SmallDisk::with_mib(200), Node::new());
+    let postgres = Postgres::started();
+    let disk = SmallDisk::with_mib(200);
+    let mut node = Node::new();
     node.data = disk.join("data");
     node.folder.write("tidings.toml", table("shop", &postgres.url()) + "retention = '1ms'");
     node.start(serve(&node));

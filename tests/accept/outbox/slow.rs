@@ -24,7 +24,9 @@ fn eight_writers_lose_double_and_reorder_nothing_under_kills_crashes_and_a_resto
     postgres.session().run(&format!(
         "create table items as select key, '{{}}'::bigint[] as history from generate_series(1, {N_KEYS}) key"
     ));
-    let (cluster, url, n_begun) = (start_cluster(&postgres), postgres.url(), AtomicU64::new(0));
+    let cluster = start_cluster(&postgres);
+    let url = postgres.url();
+    let n_begun = AtomicU64::new(0);
     let writer = |(), is_running: &dyn Fn() -> bool| {
         while is_running() {
             let Ok(session) = Session::try_open(&url) else {
@@ -165,7 +167,8 @@ fn a_locked_outbox_is_a_problem_for_as_long_as_it_is_locked() {
 #[test]
 #[ignore = "slow"]
 fn rows_wait_in_the_database_while_the_disk_of_the_node_is_full() {
-    let (disk, mut shop) = (SmallDisk::with_mib(150), Shop::started());
+    let disk = SmallDisk::with_mib(150);
+    let mut shop = Shop::started();
     shop.node.data = disk.join("data");
     shop.restart_node();
     shop.sql(&insert(1));

@@ -26,7 +26,7 @@ fn the_bank_survives_all_faults_and_a_restore() {
     println!("{report}");
     assert_bank_balances(&report, n_accounts);
     for kind in ["kill", "cut", "scaling", "loss of the disk"] {
-        assert!(0 < n_faults(&report, &[kind]), "no fault `{kind}`");
+        assert!(n_faults(&report, &[kind]) > 0, "no fault `{kind}`");
     }
 }
 
@@ -57,7 +57,8 @@ impl Figures {
                     >> 10
             })
         };
-        let (resident, peak) = (memory_mib("VmRSS:"), memory_mib("VmHWM:"));
+        let resident = memory_mib("VmRSS:");
+        let peak = memory_mib("VmHWM:");
         println!("{name}: {resident:?} MiB are resident, and the peaks were {peak:?} MiB");
         let (mut failovers, starts): (Vec<_>, Vec<_>) =
             (0..by_profile(1, 7)).map(|_| kill_and_revive_leader(cluster)).unzip();
@@ -85,7 +86,8 @@ fn kill_and_revive_leader(cluster: &Cluster) -> (Duration, Duration) {
         }
     };
     visit_keys();
-    let (pid, killed) = (cluster.pid(&leader), Instant::now());
+    let pid = cluster.pid(&leader);
+    let killed = Instant::now();
     signal(pid, Signal::KILL);
     visit_keys();
     let failover = killed.elapsed();
@@ -145,7 +147,8 @@ fn timers_are_on_time_among_a_million_pending_timers() {
         format!(r#"{{"type":"alarm.set.v1","key":"{number}","data":{data}}}"#)
     };
 
-    let (began, later_ms) = (Instant::now(), wall_ms() + HOUR_MS);
+    let began = Instant::now();
+    let later_ms = wall_ms() + HOUR_MS;
     // The times are in no order, as the times of real timers.
     let pending = (0..n_pending).map(|n| alarm(n_due + n, later_ms + n * 7_919 % HOUR_MS));
     cluster.publish_all("alarms", pending).unwrap();
@@ -180,9 +183,12 @@ fn building_much_state_does_not_block_other_publishers() {
     cluster.publish_all("visits", visits).unwrap();
 
     let publish = |port, is_building: &dyn Fn() -> bool| {
-        let (mut connection, mut waits, mut n_failed) = (Connection::local(port), Vec::new(), 0);
+        let mut connection = Connection::local(port);
+        let mut waits = Vec::new();
+        let mut n_failed = 0;
         while is_building() {
-            let (began, event) = (Instant::now(), r#"{"type":"a.v1","data":1}"#);
+            let began = Instant::now();
+            let event = r#"{"type":"a.v1","data":1}"#;
             let response = RUNTIME.block_on(connection.post("/v1/topics/t/events", JSON, event));
             n_failed += u64::from(!response.is_ok_and(|it| it.status == 201));
             waits.push(began.elapsed());
@@ -190,7 +196,8 @@ fn building_much_state_does_not_block_other_publishers() {
         }
         (waits, n_failed)
     };
-    let (ports, began) = (NODES.map(|node| cluster.port(node)), Instant::now());
+    let ports = NODES.map(|node| cluster.port(node));
+    let began = Instant::now();
     let results = meanwhile(ports, publish, || {
         cluster.run("group resume profiles");
         wait_until_settled(&cluster, "profiles");

@@ -17,5 +17,5 @@ pub(super) fn assert_on_time(journal: &str, n_due: u64) {
         [0, 50, 99, 100].map(|it| late_ms[(late_ms.len() - 1) * it / 100]);
     println!("late by {least} ms at least, {median} (median), {p99} (p99), and {most} at most");
     assert!(numbers.into_iter().eq(0..n_due));
-    assert!(0 <= least && p99 < by_profile(i64::MAX, 100));
+    assert!(least >= 0 && p99 < by_profile(i64::MAX, 100));
 }

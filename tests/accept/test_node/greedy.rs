@@ -56,7 +56,10 @@ impl Greedy {
                 }
             }
             "offload" => tokio::task::spawn_blocking(|| ()).await?,
-            "release" => (*LEAKED.lock().unwrap(), *IS_BLOCKED.write().unwrap()) = (None, false),
+            "release" => {
+                *LEAKED.lock().unwrap() = None;
+                *IS_BLOCKED.write().unwrap() = false;
+            }
             _ => {}
         }
         eprintln!("handled {}", order.what);

@@ -17,7 +17,8 @@ pub(crate) fn add_to(node: Node) -> tidings::Result<Node> {
     let ledger = Ledger(db.clone().isolation(Isolation::RepeatableRead));
     let mut node = node.service(move || ledger.clone());
     if let Ok(sql) = std::env::var("PLAIN_SQL") {
-        let (plain, careless) = (Plain { db: db.clone(), sql }, Careless(db.clone()));
+        let plain = Plain { db: db.clone(), sql };
+        let careless = Careless(db.clone());
         node = node
             .service(move || plain.clone())
             .service(move || careless.clone())
@@ -202,7 +203,8 @@ async fn book(
 ) -> Result<String, String> {
     let booking = async {
         let mut client = db.pool().get().await?;
-        let (tx, event) = (client.transaction().await?, Booked { name });
+        let tx = client.transaction().await?;
+        let event = Booked { name };
         let id = publisher.publish_within(&tx, &event).await?;
         if event.name == "committed" {
             tx.commit().await?;

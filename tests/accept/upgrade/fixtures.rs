@@ -17,8 +17,8 @@ fn the_data_and_the_backups_of_all_versions_are_read() {
 /// `program` makes the command of a release from its arguments.
 pub(super) fn check_all(program: impl Fn(&str) -> Command) {
     for version in ClusterVersion::FIRST.get()..=ClusterVersion::NEWEST.get() {
-        let (fixture, folder) =
-            (in_repository(&format!("tests/fixtures/{version}")), Folder::new());
+        let fixture = in_repository(&format!("tests/fixtures/{version}"));
+        let folder = Folder::new();
         Command::new("tar")
             .arg("-xzf")
             .arg(fixture.join("files.tar.gz"))

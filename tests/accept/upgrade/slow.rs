@@ -86,7 +86,8 @@ impl Mixed {
 #[ignore = "acceptance"]
 fn the_new_command_waits_for_the_last_node_also_if_that_node_is_down_or_held() {
     let mut mixed = Mixed::start();
-    let (n1, waits) = (mixed.cluster.at(&["n1"]), format!("cluster version {NEXT} waits for n3."));
+    let n1 = mixed.cluster.at(&["n1"]);
+    let waits = format!("cluster version {NEXT} waits for n3.");
     let assert_unfinished = || {
         n1.wait_for_text("status", &waits);
         n1.wait_for_text("group pause g", &format!("needs cluster version {NEXT}"));

@@ -55,8 +55,8 @@ mod slow {
         println!("{program}: {report:#}");
         assert_eq!(n_faults(&report, &["canary"]), 2);
         assert!(
-            0 < n_faults(&report, &["kill"])
-                && 0 < n_faults(&report, &["cut"]) + n_faults(&report, &["delay"])
+            n_faults(&report, &["kill"]) > 0
+                && n_faults(&report, &["cut"]) + n_faults(&report, &["delay"]) > 0
         );
         report
     }
@@ -68,14 +68,14 @@ mod slow {
             &format!("--workload bank --accounts {N_ACCOUNTS} {load}"),
         );
         assert_eq!(report["audits"][0]["total_cents"], N_ACCOUNTS * 10_000);
-        assert!(0 < number(&report["handled_by_new_version"]));
+        assert!(number(&report["handled_by_new_version"]) > 0);
     }
 
     fn assert_journals_pass(program: &str) {
         let report = verify_under_faults(program, sized("--for 45s", "--for 90s"));
         let of = |figure: &str| number(&report[figure]);
-        assert!(0 < of("ignored") && of("ignored") < of("acknowledged") / 10);
-        assert!(of("acknowledged") <= of("delivered") + of("ignored") && 0 < of("failed_attempts"));
+        assert!(of("ignored") > 0 && of("ignored") < of("acknowledged") / 10);
+        assert!(of("acknowledged") <= of("delivered") + of("ignored") && of("failed_attempts") > 0);
     }
 
     #[test]

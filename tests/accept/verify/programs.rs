@@ -54,7 +54,7 @@ fn a_slow_service_that_emits_passes_under_kills_and_pauses() {
     let report = verify("billing", &file, "--for 8s --kill-every 3s --pause-every 3s");
     assert_eq!(report["verdict"], "pass", "{report:#}");
     let of = |figure: &str| report[figure].as_u64().unwrap();
-    assert!(0 < of("duplicates") && 0 < of("failed_attempts"), "{report:#}");
+    assert!(of("duplicates") > 0 && of("failed_attempts") > 0, "{report:#}");
     assert!(of("duplicates_bound") < of("acknowledged") / 2, "it bounds nothing: {report:#}");
 }
 
@@ -180,7 +180,7 @@ mod slow {
         assert_fails(&verify("billing", &file, BRIEFLY), &words);
         let report = verify("billing", &(file + "[group]\nbilling.dead_letters = 40"), BRIEFLY);
         assert_eq!(report["verdict"], "pass", "{report:#}");
-        assert!(0 < report["dead_letters"].as_u64().unwrap(), "{report:#}");
+        assert!(report["dead_letters"].as_u64().unwrap() > 0, "{report:#}");
     }
 
     #[test]
@@ -223,6 +223,6 @@ mod slow {
         let report = verify("batches", &file.concat(), "--for 4s --kill-every 2s");
         assert_eq!(report["verdict"], "pass", "{report:#}");
         assert_eq!(report["replaying_groups"][0], "cache");
-        assert!(0 < report["failed_attempts"].as_u64().unwrap(), "{report:#}");
+        assert!(report["failed_attempts"].as_u64().unwrap() > 0, "{report:#}");
     }
 }

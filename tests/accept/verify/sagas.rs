@@ -75,7 +75,8 @@ fn a_load_suffices_and_emitted_events_are_judged() {
     let lines = jsonl::load(history.as_bytes()).unwrap().lines;
     let HandlerCall { start, end } = last_call_of_tracking(&lines);
     let judge_forged = |forge: &dyn Fn(&mut Vec<Line>)| {
-        let (mut forged, mut text) = (lines.clone(), Vec::new());
+        let mut forged = lines.clone();
+        let mut text = Vec::new();
         forge(&mut forged);
         forged.iter().for_each(|line| jsonl::write(line, &mut text).unwrap());
         folder.write("forged.jsonl", text);

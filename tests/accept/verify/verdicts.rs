@@ -31,13 +31,13 @@ fn runs_pass_and_forged_histories_do_not() {
             assert_eq!(ledger[figure], 0, "{ledger:#}");
         }
         let of = |figure: &str| ledger[figure].as_u64().unwrap_or_default();
-        assert!(100 <= of("acknowledged"), "{ledger:#}");
+        assert!(of("acknowledged") >= 100, "{ledger:#}");
         assert!(of("duplicates") <= of("duplicates_bound"), "{ledger:#}");
         n_faults.push(of("faults_installed"));
     }
 
     assert!(
-        n_faults.iter().take(2).all(|n| 1 <= *n) && n_faults.last() == Some(&0),
+        n_faults.iter().take(2).all(|n| *n >= 1) && n_faults.last() == Some(&0),
         "{n_faults:?}"
     );
 
@@ -77,7 +77,10 @@ fn three_nodes_pass_with_slow_failing_and_waiting_handlers() {
 
     let history = fs::read(folder.join(".tidings/verify/7.jsonl")).expect("the run wrote it");
     let history = jsonl::load(history.as_slice()).expect("it was checked");
-    let (mut running, mut n_slow, mut n_patient, mut n_exhausted) = (BTreeMap::new(), 0, 0, 0);
+    let mut running = BTreeMap::new();
+    let mut n_slow = 0;
+    let mut n_patient = 0;
+    let mut n_exhausted = 0;
     for line in history.lines {
         match line.seen {
             HistoryEvent::Started { node, worker, attempt, .. } => {
@@ -86,18 +89,18 @@ fn three_nodes_pass_with_slow_failing_and_waiting_handlers() {
             HistoryEvent::Ended { node, worker, outcome: HandlerOutcome::Done, .. } => {
                 let (started_us, attempt) = running[&(node, worker)];
                 n_slow += u32::from(started_us + 400_000 <= line.at_us);
-                n_patient += u32::from(ATTEMPTS_MAX < attempt);
+                n_patient += u32::from(attempt > ATTEMPTS_MAX);
             }
             HistoryEvent::DeadLetter { is_fatal: false, attempts, .. } => {
-                assert!(ATTEMPTS_MAX <= attempts, "{attempts}");
+                assert!(attempts >= ATTEMPTS_MAX, "{attempts}");
                 n_exhausted += 1;
             }
             _ => {}
         }
     }
-    assert!(10 <= n_slow, "{n_slow} handlers were slow");
-    assert!(1 <= n_patient, "no event succeeded after more waits than it has attempts");
-    assert!(1 <= n_exhausted, "no event used up its attempts");
+    assert!(n_slow >= 10, "{n_slow} handlers were slow");
+    assert!(n_patient >= 1, "no event succeeded after more waits than it has attempts");
+    assert!(n_exhausted >= 1, "no event used up its attempts");
 }
 
 /// The node exits with its parent, whether that ends by SIGTERM, by SIGKILL, or by SIGKILL

@@ -12,11 +12,13 @@ const ENTRIES_MAX: usize = 64;
 /// No entry causes a panic; two replicas get the same state and effects; and a checkpoint of the
 /// state decodes to the same state.
 pub fn run(bytes: &[u8]) {
-    let (mut one, mut other) = (StateMachine::new(), StateMachine::new());
+    let mut one = StateMachine::new();
+    let mut other = StateMachine::new();
     let mut index = LogIndex::ZERO;
     for part in parts(bytes).into_iter().take(ENTRIES_MAX) {
         let data = Bytes::copy_from_slice(part);
-        let (mut effects, mut other_effects) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut other_effects = Vec::new();
         let applied = one.apply(index.next(), &data, &mut effects);
         let also = other.apply(index.next(), &data, &mut other_effects);
         assert_eq!((&applied, &effects), (&also, &other_effects));

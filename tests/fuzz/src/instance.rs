@@ -57,7 +57,8 @@ const ACTIONS: [Action; 12] = [
 /// Whatever the hostile instances send, the leader does not panic, and the honest service gets and settles each
 /// of its events once.
 pub fn run(bytes: &[u8]) {
-    let (mut platform, mut session) = (Platform::start(), [0; 2]);
+    let mut platform = Platform::start();
+    let mut session = [0; 2];
     for part in parts(bytes).into_iter().take(PARTS_MAX) {
         let Some((&control, choices)) = part.split_first() else { continue };
         let id = HOSTILE[usize::from(control >> 4 & 1)];
@@ -234,8 +235,10 @@ impl Attacker<'_> {
 
     fn section(&mut self, producer: ProducerId, sequence: u64) -> Bytes {
         let mut builder = RecordsBuilder::with_capacity(0);
-        let (n_events, topic) = (self.byte() % 4, self.pick(&[ORDERS, PRIVATE]));
-        let (flipped, is_scheduled) = (usize::from(self.byte()), self.byte() % 2 == 1);
+        let n_events = self.byte() % 4;
+        let topic = self.pick(&[ORDERS, PRIVATE]);
+        let flipped = usize::from(self.byte());
+        let is_scheduled = self.byte() % 2 == 1;
         let time_ms = self.number().min(1_000) | u64::from(self.byte()) << 56;
         for _ in 0..n_events {
             builder.push(&NewEvent {
@@ -256,8 +259,9 @@ impl Attacker<'_> {
     }
 
     fn result(&mut self) -> DeliveryResult {
-        let (class, reason, message) =
-            (FailureClass::Error, DeadReason::AttemptsExhausted, "ü".repeat(300));
+        let class = FailureClass::Error;
+        let reason = DeadReason::AttemptsExhausted;
+        let message = "ü".repeat(300);
         match self.byte() % 9 {
             0 => DeliveryResult::Done,
             1 => DeliveryResult::Retry { after: self.duration(), class, message },
@@ -321,10 +325,13 @@ impl Attacker<'_> {
                 .map(|(_, name)| EventFilter::of_type(name))
                 .collect()
         };
-        let (handled, ignored, batched) = (Some(types()), types(), types());
+        let handled = Some(types());
+        let ignored = types();
+        let batched = types();
         let batching =
             Batching { size: (self.number() as usize).wrapping_add(1), wait: self.duration() };
-        let (limit, tenant_limit) = (self.limit(), self.limit());
+        let limit = self.limit();
+        let tenant_limit = self.limit();
         let tenant_limit = (tenant_limit != Limit::default())
             .then_some(TenantLimit { separator: 'k', limit: tenant_limit });
         Declaration {
@@ -366,14 +373,16 @@ impl Attacker<'_> {
     }
 
     fn join(&mut self) {
-        let (group, n_removals, node) =
-            (self.group(), self.number() as u32, self.pick(&[self.id, HONEST]));
+        let group = self.group();
+        let n_removals = self.number() as u32;
+        let node = self.pick(&[self.id, HONEST]);
         self.send_command(Command::join(group, node, self.platform.incarnation(node), n_removals));
     }
 
     fn resume(&mut self) {
-        let (group, n_workers, newest_batch) =
-            (self.group(), self.number() as u32, BatchId::new(self.number()));
+        let group = self.group();
+        let n_workers = self.number() as u32;
+        let newest_batch = BatchId::new(self.number());
         let declaration =
             if self.byte() % 2 == 1 { self.declaration() } else { Declaration::default() };
         let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
@@ -392,7 +401,8 @@ impl Attacker<'_> {
     }
 
     fn resume_batch(&mut self, group: GroupId) -> ResumeBatch {
-        let (batch, n_events) = (BatchId::new(self.number()), u32::from(self.byte() % 4));
+        let batch = BatchId::new(self.number());
+        let n_events = u32::from(self.byte() % 4);
         let n_reported = u32::from(self.byte()) % (n_events + 1);
         let event = |position| ResumeEvent {
             position,
@@ -424,8 +434,9 @@ impl Attacker<'_> {
             return;
         };
         let mut held = self.platform.held.remove(idx);
-        let (n_open, duration, n_returned) =
-            (usize::from(self.byte() % 4), self.duration(), self.number() as u32);
+        let n_open = usize::from(self.byte() % 4);
+        let duration = self.duration();
+        let n_returned = self.number() as u32;
         let n_ended = held.deliveries.len().saturating_sub(n_open + n_returned as usize);
         let outcomes =
             held.deliveries.drain(..n_ended).map(|it| self.outcome(held.group, &it)).collect();
@@ -435,22 +446,25 @@ impl Attacker<'_> {
             held.instance,
             ToLeader::Report { group: held.group, worker: WorkerId::new(0), report },
         );
-        self.platform.held.extend((0 < n_open).then_some(held));
+        self.platform.held.extend((n_open > 0).then_some(held));
     }
 
     fn publish(&mut self) {
-        let (producer, sequence) = (ProducerId::new([9; 16]), self.number());
+        let producer = ProducerId::new([9; 16]);
+        let sequence = self.number();
         let section = self.section(producer, sequence);
         self.platform.receive(self.id, Message::Propose { id: Token::new(1), producer, section });
     }
 
     fn wait(&mut self) {
-        let (n_ticks, pings) = (self.byte() % 32, self.byte().is_multiple_of(2));
+        let n_ticks = self.byte() % 32;
+        let pings = self.byte().is_multiple_of(2);
         (0..n_ticks).for_each(|_| self.tick(pings));
     }
 
     fn declare(&mut self) {
-        let (group, declaration) = (self.group(), self.declaration());
+        let group = self.group();
+        let declaration = self.declaration();
         self.send_as(self.id, ToLeader::ServiceUp { group, declaration });
     }
 
@@ -464,7 +478,8 @@ impl Attacker<'_> {
         let command = if kind == 2 {
             Command::Schedule { records: self.section(ProducerId::NONE, 0).to_vec() }
         } else {
-            let (node, group) = (self.pick(&[self.id, HONEST]), self.group());
+            let node = self.pick(&[self.id, HONEST]);
+            let group = self.group();
             let incarnation = self.platform.incarnation(node);
             match kind {
                 0 => Command::LeaveGroup { group, node, incarnation },
@@ -490,7 +505,8 @@ impl Attacker<'_> {
     }
 
     fn change_workers(&mut self) {
-        let (group, number) = (self.group(), self.number());
+        let group = self.group();
+        let number = self.number();
         let message = match self.byte() % 3 {
             0 => ToLeader::Workers { group, n_workers: number as u32 },
             1 => ToLeader::ServiceDraining { group },

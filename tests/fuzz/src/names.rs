@@ -10,7 +10,8 @@ pub fn run(bytes: &[u8]) {
             !token.is_empty()
                 && token.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
         });
-    let (topic, group) = (TopicName::new(text), GroupName::new(text));
+    let topic = TopicName::new(text);
+    let group = GroupName::new(text);
     assert_eq!((topic.is_ok(), group.is_ok()), (is_good, is_good), "{text:?}");
     let json = serde_json::to_string(text).expect("text is JSON");
     let read: Result<TopicName, _> = serde_json::from_str(&json);

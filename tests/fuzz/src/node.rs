@@ -59,7 +59,9 @@ impl Node {
         let now = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
         let mut out = Vec::new();
         let replica = Replica::open(options, recovered, now, &mut out).ok()?;
-        let (disk, sent, writer) = (disk.clone(), Vec::new(), opened.writer);
+        let disk = disk.clone();
+        let sent = Vec::new();
+        let writer = opened.writer;
         let mut node = Self { disk, sent, writer, replica, now };
         node.drive(out);
         Some(node)
@@ -81,7 +83,8 @@ impl Node {
 
     /// Proposes one section.
     pub fn propose(&mut self, kind: SectionKind, body: impl Into<Bytes>) {
-        let (token, body) = (Token::new(1), body.into());
+        let token = Token::new(1);
+        let body = body.into();
         self.step(Input::Propose(vec![Proposal { token, kind, body, may_wait: false }]));
     }
 
@@ -95,7 +98,8 @@ impl Node {
         let reader = self.replica.reader();
         for topic in 1..4 {
             for from in [0, 1, 5, 1_000, u64::MAX >> 1] {
-                let (topic, from) = (TopicId::new(topic), Offset::new(from));
+                let topic = TopicId::new(topic);
+                let from = Offset::new(from);
                 let _ = reader.read_tail(topic, from, 4_096);
                 for block in reader.read_disk(topic, from, 4_096).iter().flatten() {
                     super::entry::records(&block.records);
@@ -155,7 +159,8 @@ pub fn batch(topic: u32, sequence: u64, n_events: u32) -> Bytes {
 pub fn sections() -> Vec<(SectionKind, Bytes)> {
     let topics = ["users", "orders"].map(|name| TopicName::new(name).expect("it is good"));
     let group = GroupName::new("mails").expect("it is good");
-    let (start, node) = (GroupStart::Earliest, NodeId::new(1));
+    let start = GroupStart::Earliest;
+    let node = NodeId::new(1);
     let incarnation = Incarnation::new(1);
     let join = Command::JoinGroup { group: GroupId::new(1), node, incarnation };
     let create = Command::CreateGroup {
@@ -172,9 +177,12 @@ pub fn sections() -> Vec<(SectionKind, Bytes)> {
         let topic = 1 + u32::try_from(sequence % 2).expect("it is small");
         sections.push((SectionKind::Records, batch(topic, sequence / 2, 3)));
     }
-    let (group, topic, epoch) = (GroupId::new(1), TopicId::new(1), GroupEpoch::new(2));
+    let group = GroupId::new(1);
+    let topic = TopicId::new(1);
+    let epoch = GroupEpoch::new(2);
     let ranges = vec![AckRange { start: Offset::new(0), len: 2 }];
-    let (class, message) = (FailureClass::Timeout, "too slow".to_owned());
+    let class = FailureClass::Timeout;
+    let message = "too slow".to_owned();
     let failed_attempts = vec![FailedAttempt {
         offset: Offset::new(3),
         epoch,

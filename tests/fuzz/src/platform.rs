@@ -61,14 +61,16 @@ pub struct Platform {
 impl Platform {
     /// All instances are open and linked, and the honest instance serves its group.
     pub fn start() -> Self {
-        let (disk, now) = (MemoryDisk::new(), StepTime { mono: Duration::ZERO, wall_ms: 1_000 });
+        let disk = MemoryDisk::new();
+        let now = StepTime { mono: Duration::ZERO, wall_ms: 1_000 };
         let tidings_log::OpenedLog { log, writer, checkpoint, hard_state, purged, replay, .. } =
             open_log(&disk, 1, &[1]).expect("a fresh directory opens");
-        let (recovered, mut opened) =
-            (RecoveredLog { log, checkpoint, hard_state, purged, replay }, Vec::new());
+        let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
+        let mut opened = Vec::new();
         let replica = Replica::open(ReplicaOptions::new(LEADER, 1), recovered, now, &mut opened)
             .expect("it is fresh");
-        let (batches, mut out) = (Arc::<OpenBatches>::default(), Vec::new());
+        let batches = Arc::<OpenBatches>::default();
+        let mut out = Vec::new();
         let parts = |node, incarnation, replica, batches| Parts {
             node,
             incarnation,
@@ -89,7 +91,8 @@ impl Platform {
         );
         let unopened =
             Process::new(parts(HONEST, first, None, Arc::default()), now, &mut Vec::new());
-        let (held, inputs) = (Vec::new(), VecDeque::new());
+        let held = Vec::new();
+        let inputs = VecDeque::new();
         let mut platform = Self {
             held,
             n_handled: 0,
@@ -181,8 +184,8 @@ impl Platform {
     fn step(&mut self, at: NodeId, input: Input<()>) {
         self.inputs.push_back((at, input));
         while let Some((at, input)) = self.inputs.pop_front() {
-            let (process, mut out) =
-                (if at == LEADER { &mut self.leader } else { &mut self.honest }, Vec::new());
+            let process = if at == LEADER { &mut self.leader } else { &mut self.honest };
+            let mut out = Vec::new();
             process.step(self.now, input, &mut out);
             while process.deliver(self.now, &mut out) {}
             self.execute(at, out);
@@ -272,7 +275,8 @@ fn setup() -> Vec<Command> {
         for name in groups {
             let timers = name.timer_topic().ok().filter(|_| name.as_str() == "ledger");
             let topics = topics.iter().map(|it| TopicName::new(*it).expect("the name is valid"));
-            let (topics, start) = (topics.chain(timers).collect(), GroupStart::Earliest);
+            let topics = topics.chain(timers).collect();
+            let start = GroupStart::Earliest;
             commands.push(Command::CreateGroup { name, topics, start, types: Default::default() });
         }
         commands.push(Command::ChangeCredential { name: credential.clone(), change });

@@ -77,15 +77,18 @@ fn frames(mut bytes: &[u8]) -> (Vec<Bytes>, bool) {
 
 /// The bytes of an instance, of a node that admits it, and of a node that refuses it. All proofs are wrong.
 pub fn seeds() -> [(&'static str, Vec<u8>); 3] {
-    let (credential, proof) = (CredentialName::new("billing").expect("a name"), [9_u8; 32]);
-    let (instance, incarnation) = (NodeId::instance(1), Incarnation::new(9));
+    let credential = CredentialName::new("billing").expect("a name");
+    let proof = [9_u8; 32];
+    let instance = NodeId::instance(1);
+    let incarnation = Incarnation::new(9);
     let admission =
         Admission { instance, incarnation, timeout_factor: 1, nodes: vec![GREETING.node] };
     let hello = encode(&(&credential, proof, InstanceNonce::default(), false));
     let admitted = encode(&Ok::<_, Refusal>((admission, proof)));
     let refused = encode(&Err::<(), _>(Refusal::Credential { name: credential }));
     let stream = |handshake: &[Vec<u8>]| {
-        let (versions, mut bytes) = (encode(&(0_u16, u16::MAX)), vec![16]);
+        let versions = encode(&(0_u16, u16::MAX));
+        let mut bytes = vec![16];
         let messages = [&versions].into_iter().chain(handshake).map(|body| (MESSAGE, &body[..]));
         for (kind, body) in messages.chain([(KEEP_ALIVE, &b""[..]), (GOODBYE, b"stopped")]) {
             bytes.extend([&(body.len() as u32).to_le_bytes()[..], &[kind], body].concat());

@@ -102,7 +102,8 @@ fn enumerate(name: &str, make: fn() -> Box<dyn CrashSubject>, args: Args, summar
     let disk = MemoryDisk::new();
     let result = guarded(|| make().run(&disk, Ending::Closed).map_err(Stop::into_text));
     summary.note(format!("{name}, undisturbed"), result);
-    let (n_calls, before) = (disk.n_changes(), summary.n_runs);
+    let n_calls = disk.n_changes();
+    let before = summary.n_runs;
     for at in (0..n_calls).step_by(args.every.max(1) as usize) {
         summary.n_points += 1;
         for (way, end) in ends(args.seed ^ at.rotate_left(20)).into_iter().enumerate() {

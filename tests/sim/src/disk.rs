@@ -146,8 +146,8 @@ mod tests {
     use super::*;
 
     fn compressed_frame(events: [u64; 3]) -> Vec<u8> {
-        let (mut records, mut entry) =
-            (RecordsBuilder::with_capacity(0), EntryBuilder::with_capacity(0));
+        let mut records = RecordsBuilder::with_capacity(0);
+        let mut entry = EntryBuilder::with_capacity(0);
         for event in events {
             let payload = &payload::encode(event, 1, 500);
             records.push(&NewEvent {

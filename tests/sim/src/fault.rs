@@ -121,7 +121,7 @@ pub(crate) fn schedule(
             faults.push((at, fault));
         }
     }
-    for _ in 0..if 0 < n_instances { rng.below(4) } else { 0 } {
+    for _ in 0..if n_instances > 0 { rng.below(4) } else { 0 } {
         let at = rng.between(SECOND, load_us - SECOND);
         faults.extend(instance_fault(rng).map(|fault| (at, fault)));
     }
@@ -152,9 +152,10 @@ pub(crate) fn one_rollback(rng: &mut SimRng, load_us: u64) -> Vec<(u64, Fault)> 
     let target =
         rng.pick(&[FaultTarget::Leader, FaultTarget::Follower]).unwrap_or(FaultTarget::Any);
     let copied = rng.between(3 * SECOND, load_us / 2);
-    let rollback = match rng.percent(50) {
-        true => Fault::RollBack(target, rng.between(30 * MS, 2 * SECOND)),
-        false => Fault::Restore(target, 50 * MS),
+    let rollback = if rng.percent(50) {
+        Fault::RollBack(target, rng.between(30 * MS, 2 * SECOND))
+    } else {
+        Fault::Restore(target, 50 * MS)
     };
     vec![(copied, Fault::Copy(FaultTarget::All)), (rng.between(copied, load_us - SECOND), rollback)]
 }
@@ -189,7 +190,8 @@ pub(crate) fn with_majority_rollback(
 }
 
 fn instance_fault(rng: &mut SimRng) -> Option<Fault> {
-    let (one, for_us) = (FaultTarget::Instance, rng.between(50 * MS, 4 * SECOND));
+    let one = FaultTarget::Instance;
+    let for_us = rng.between(50 * MS, 4 * SECOND);
     rng.pick(&[
         Fault::Kill(one, for_us),
         Fault::Power(one, for_us),

@@ -230,12 +230,13 @@ impl Plan {
     }
 
     pub(crate) fn has_several_members(&self, group: u32) -> bool {
-        self.serving.get(group as usize - 1).is_some_and(|machines| 1 < machines.len())
+        self.serving.get(group as usize - 1).is_some_and(|machines| machines.len() > 1)
     }
 
     /// The same load with a stateful group, which can have no handler of batches.
     fn stateful(mut self, rng: &mut SimRng) -> Self {
-        (self.is_stateful, self.workload.batching) = (true, None);
+        self.is_stateful = true;
+        self.workload.batching = None;
         self.handlers.are_fast = rng.percent(65);
         self
     }
@@ -285,8 +286,8 @@ impl Plan {
             seed,
             n_stores,
             n_instances,
-            forbidden_percent: if 0 < n_instances && rng.percent(40) { 5 } else { 0 },
-            closes_instances: 0 < n_instances && rng.percent(15),
+            forbidden_percent: if n_instances > 0 && rng.percent(40) { 5 } else { 0 },
+            closes_instances: n_instances > 0 && rng.percent(15),
             load_us,
             n_calls: if is_busy { 600 } else { rng.between(150, 250) },
             large_percent: if is_busy { 30 } else { 1 },
@@ -437,7 +438,7 @@ impl Plan {
             shows_removals_by_epoch: false,
             has_broker: false,
             has_batches: self.workload.batching.is_some(),
-            first_instance: (0 < self.n_instances).then(|| NodeId::instance(1).get()),
+            first_instance: (self.n_instances > 0).then(|| NodeId::instance(1).get()),
             ..RunInfo::default()
         }
     }

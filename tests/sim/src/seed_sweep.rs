@@ -45,7 +45,8 @@ pub fn sweep(
     let style = "{bar:30} {pos}/{len} seeds · {per_sec} · {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("the template is fixed"));
     let summary = Mutex::new(Summary::default());
-    let (next, is_over) = (AtomicU64::new(seeds.start), AtomicBool::new(false));
+    let next = AtomicU64::new(seeds.start);
+    let is_over = AtomicBool::new(false);
     let work = || {
         while !is_over.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);

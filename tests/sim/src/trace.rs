@@ -25,7 +25,8 @@ impl Trace {
     /// Adds a line to the text, if it was requested.
     pub(crate) fn line(&mut self, at_us: u64, line: impl FnOnce() -> String) {
         if let Some(text) = &mut self.text {
-            let (seconds, micros) = (at_us / 1_000_000, at_us % 1_000_000);
+            let seconds = at_us / 1_000_000;
+            let micros = at_us % 1_000_000;
             writeln!(text, "{seconds:3}.{micros:06} {}", line()).expect("a string takes all");
         }
     }

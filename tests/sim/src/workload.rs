@@ -120,7 +120,8 @@ pub(crate) struct Defect {
 impl Defect {
     /// One or two machines are broken for a while in the first half of the run, but never all of them.
     pub(crate) fn random(rng: &mut SimRng, n_machines: usize, load_us: u64) -> Self {
-        let (first, n_broken) = (rng.below(n_machines as u64) as usize, rng.between(1, 2) as usize);
+        let first = rng.below(n_machines as u64) as usize;
+        let n_broken = rng.between(1, 2) as usize;
         let timeout_us = HANDLER_TIMEOUT.as_micros() as u64;
         Self {
             machines: (0..n_machines)
@@ -189,7 +190,8 @@ impl Workload {
     pub(crate) fn random(rng: &mut SimRng, load_us: u64) -> Self {
         let plain = Self::plain();
         let mut some = |percent, most| if rng.percent(percent) { rng.between(1, most) } else { 0 };
-        let (hot_percent, burst_percent) = (some(40, 60), some(60, 4));
+        let hot_percent = some(40, 60);
+        let burst_percent = some(60, 4);
         let behaviours = vec![
             (KeyBehaviour::Slow, some(40, 30)),
             (KeyBehaviour::Hanging, some(15, 8)),
@@ -264,7 +266,8 @@ impl Workload {
     }
 
     pub(crate) fn behaviour(&self, key: u64) -> KeyBehaviour {
-        let (roll, mut bound) = (self.roll(2, key), 0);
+        let roll = self.roll(2, key);
+        let mut bound = 0;
         let found = self.behaviours.iter().find(|(_, percent)| {
             bound += percent;
             roll < bound

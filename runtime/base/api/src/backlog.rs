@@ -204,7 +204,8 @@ impl WaitInfo {
 
     /// No running process has the handler with this filter.
     pub fn no_handler(filter: &EventFilter) -> Self {
-        let (kind, topic) = (Some(filter.kind().to_owned()), Some(filter.topic.to_string()));
+        let kind = Some(filter.kind().to_owned());
+        let topic = Some(filter.topic.to_string());
         Self { kind, topic, ..Self::new(WaitReason::NoHandler, Some(&filter.to_string())) }
     }
 }

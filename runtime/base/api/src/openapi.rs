@@ -94,7 +94,8 @@ impl Document {
     }
 
     pub(crate) fn finish(mut self) -> String {
-        let (problem, overview) = (self.component::<Problem>(), self.component::<OverviewInfo>());
+        let problem = self.component::<Problem>();
+        let overview = self.component::<OverviewInfo>();
         self.require_written_fields::<Problem>(&problem);
         self.require_written_fields::<OverviewInfo>(&overview);
         self.describe_untyped_parts();

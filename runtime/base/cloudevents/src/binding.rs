@@ -78,9 +78,10 @@ impl Binding {
         };
         let plain = headers.iter().filter(|(name, _)| !self.is_content_type(name));
         // The other headers of a request describe the request, and not its events.
-        let (mode, plain): (_, Vec<_>) = match self.is_strict {
-            true => (Mode::Binary, Vec::new()),
-            false => (Mode::Structured, plain.cloned().collect()),
+        let (mode, plain): (_, Vec<_>) = if self.is_strict {
+            (Mode::Binary, Vec::new())
+        } else {
+            (Mode::Structured, plain.cloned().collect())
         };
         let read = |envelope: &str| {
             self.finish(CloudEvent { headers: plain.clone(), mode, ..json::read(envelope)? })
@@ -211,9 +212,10 @@ impl Binding {
 
     /// The value of an attribute as it stands in a header.
     pub fn encode(&self, value: &str) -> String {
-        match self.has_header_lines {
-            true => percent::encode(value, &const { percent::ESCAPED.add(b'"') }),
-            false => value.to_owned(),
+        if self.has_header_lines {
+            percent::encode(value, &const { percent::ESCAPED.add(b'"') })
+        } else {
+            value.to_owned()
         }
     }
 
@@ -244,7 +246,7 @@ fn unquote(value: &str) -> Option<String> {
 /// If the copies alone exceed the size of the largest event.
 pub fn check_batch(n_events: usize, shared_bytes: usize) -> Result<(), BadCloudEvent> {
     let n_bytes = (EVENT_FIXED_BYTES + shared_bytes).saturating_mul(n_events);
-    if EVENT_BYTES_MAX < n_bytes {
+    if n_bytes > EVENT_BYTES_MAX {
         return Err(BadCloudEvent::BatchTooLarge { n_events, n_bytes });
     }
     Ok(())

@@ -164,7 +164,8 @@ impl CloudEvent {
         let mut form = Form { mode: self.mode, literals: self.literals, data, ..Form::default() };
         let [_, id, kind, key, time] =
             [VERSION, ID, TYPE, KEY, TIME].map(|it| self.attributes.remove(it).unwrap_or_default());
-        let (id, kind) = (form.encode(ID, id), form.encode(TYPE, kind));
+        let id = form.encode(ID, id);
+        let kind = form.encode(TYPE, kind);
         let time = Some(time).filter(|time| !time.is_empty());
         let time_ms = time.as_deref().and_then(|time| parse_time_ms(time).ok());
         form.time = time.filter(|time| time_ms.is_none() || is_finer_than_ms(time));

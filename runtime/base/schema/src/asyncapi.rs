@@ -71,7 +71,8 @@ impl Document {
         let is_enforced = info.schemas.iter().any(|it| it.is_enforced);
         let shown = info.schemas.iter().filter(|it| it.is_newest && it.is_enforced == is_enforced);
         let mut message = Map::from_iter([("name".to_owned(), info.event_type.clone().into())]);
-        let (mut payloads, mut seen) = (Vec::new(), Vec::new());
+        let mut payloads = Vec::new();
+        let mut seen = Vec::new();
         for registered in shown {
             let Ok(Schema { accepted, .. }) = Schema::parse(&registered.schema.to_string()) else {
                 continue;

@@ -38,7 +38,7 @@ impl CompiledSchemas {
         }
         let schema = Arc::new(Schema::parse(json)?);
         let mut entries = self.lock();
-        entries.retain(|_, entry| 0 < entry.text.strong_count());
+        entries.retain(|_, entry| entry.text.strong_count() > 0);
         if credential.is_some() {
             let held = entries.values().map(|it| (it.credential == *credential, it.schema.n_bytes));
             Share::CompiledSchemaBytes.check(
@@ -47,7 +47,8 @@ impl CompiledSchemas {
                 schema.n_bytes,
             )?;
         }
-        let (text, credential) = (Arc::downgrade(json), credential.clone());
+        let text = Arc::downgrade(json);
+        let credential = credential.clone();
         entries.insert(address, Entry { text, credential, schema: Arc::clone(&schema) });
         Ok(schema)
     }
@@ -75,7 +76,8 @@ mod tests {
 
     #[test]
     fn a_credential_has_a_share_of_the_memory_until_its_schemas_are_deleted() {
-        let (compiled, schemas) = (CompiledSchemas::default(), ["noise"; 20].map(registered));
+        let compiled = CompiledSchemas::default();
+        let schemas = ["noise"; 20].map(registered);
         assert_eq!(schemas.iter().filter(|it| compiled.compile(it).is_ok()).count(), 15);
         assert!(compiled.compile(&schemas[0]).is_ok(), "it is compiled only once");
         assert!(compiled.compile(&registered("quiet")).is_ok());

@@ -57,10 +57,10 @@ impl Complexity {
         }
         self.n_subschemas += 1;
         self.n_required += required_lists(schema).map(Vec::len).sum::<usize>();
-        if SUBSCHEMAS_MAX < self.n_subschemas {
+        if self.n_subschemas > SUBSCHEMAS_MAX {
             return Err((root, Flaw::Size(SUBSCHEMAS_MAX)));
         }
-        if DEPTH_MAX <= path.len() {
+        if path.len() >= DEPTH_MAX {
             return Err((schema, Flaw::Depth(DEPTH_MAX)));
         }
         path.push((schema, level));

@@ -13,7 +13,8 @@ use crate::subschemas::{
 
 /// After a renaming of an optional field, events are decoded but the value is lost.
 pub(crate) fn renamed_field(accepted: &Value, written: &Value) -> Option<String> {
-    let (read, written) = (Outline::of(accepted), Outline::of(written));
+    let read = Outline::of(accepted);
+    let written = Outline::of(written);
     written.fields.iter().find_map(|(pointer, written)| {
         let read = read.fields.get(pointer)?;
         let (ignored, _) = written.iter().find(|(name, _)| !read.contains_key(*name))?;
@@ -28,10 +29,12 @@ pub(crate) fn renamed_field(accepted: &Value, written: &Value) -> Option<String>
 
 /// After a renaming of a variant, `#[serde(other)]` takes its events.
 pub(crate) fn renamed_variant(new: &Value, old: &Value) -> Option<String> {
-    let (new, old) = (Outline::of(new), Outline::of(old));
+    let new = Outline::of(new);
+    let old = Outline::of(old);
     old.variants.iter().find_map(|(pointer, old)| {
         let new = new.variants.get(pointer)?;
-        let (lost, added) = (old.difference(new).next()?, new.difference(old).next()?);
+        let lost = old.difference(new).next()?;
+let added = new.difference(old).next()?;
         Some(format!(
             "#/data{pointer} has the variant {added} instead of {lost}; if it was renamed, its value is lost"
         ))
@@ -40,7 +43,8 @@ pub(crate) fn renamed_variant(new: &Value, old: &Value) -> Option<String> {
 
 /// A schema says neither which texts a decoder parses, nor how large the integer keys of a map can be.
 pub(crate) fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
-    let (read, written) = (Outline::of(read), Outline::of(written));
+    let read = Outline::of(read);
+    let written = Outline::of(written);
     let (pointer, _) = read.samples.iter().find(|&(pointer, read)| {
         match written.samples.get(pointer).or(written.formatted.get(pointer)) {
             Some(written) => written.iter().any(|text| !read.contains(text)),
@@ -52,7 +56,8 @@ pub(crate) fn narrowed_texts(read: &Value, written: &Value) -> Option<String> {
 
 /// An untagged enum takes the first variant that fits, so a variant that moves forward can take the values of another.
 pub(crate) fn reordered_variants(read: &Value, written: &Value) -> Option<String> {
-    let (read, written) = (Outline::of(read), Outline::of(written));
+    let read = Outline::of(read);
+    let written = Outline::of(written);
     let kind =
         |variant: &Value| text(variant, "type").map(|name| name.replace("integer", "number"));
     let may_overlap = |a: &Value, b: &Value| kind(a).zip(kind(b)).is_none_or(|(a, b)| a == b);
@@ -102,7 +107,7 @@ impl Outline {
     fn add(&mut self, schema: &Value, root: &Value, pointer: &str) {
         self.pointers.insert(pointer.to_owned());
         let variants = list(schema, "anyOf").iter().filter(|it| text(it, "type") != Some("null"));
-        if 1 < variants.clone().count() {
+        if variants.clone().count() > 1 {
             self.untagged.entry(pointer.to_owned()).or_default().extend(variants.cloned());
         }
         if schema.get(SAMPLES).is_some() {

@@ -87,7 +87,7 @@ impl Examples<'_> {
             Some("integer" | "number") => {
                 let number = |keyword| schema.get(keyword).and_then(Value::as_f64);
                 let beyond_one = match (number("minimum"), number("maximum")) {
-                    (Some(min), _) if 1.0 < min => schema.get("minimum"),
+                    (Some(min), _) if min > 1.0 => schema.get("minimum"),
                     (_, Some(max)) if max < 1.0 => schema.get("maximum"),
                     _ => None,
                 };

@@ -38,7 +38,7 @@ pub(crate) const INTEGER_FORMATS: [(&str, i64, u64); 10] = [
 /// Whether a number is in this range, and is written as an integer. JSON Schema also takes `1.0` and `1e3` for
 /// integers, but serde does not.
 pub(crate) fn is_integer_within(number: &Number, min: i64, max: u64) -> bool {
-    number.as_u64().map_or_else(|| number.as_i64().is_some_and(|it| min <= it), |it| it <= max)
+    number.as_u64().map_or_else(|| number.as_i64().is_some_and(|it| it >= min), |it| it <= max)
 }
 
 /// Whether events are checked against this format.

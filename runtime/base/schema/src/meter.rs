@@ -94,12 +94,12 @@ pub(crate) fn spend_on_error(n_quoted_bytes: usize) {
 pub(crate) fn spend(n_steps: usize) -> bool {
     let n_left = STEPS_LEFT.get().saturating_sub(n_steps);
     STEPS_LEFT.set(n_left);
-    0 < n_left || read_clock()
+    n_left > 0 || read_clock()
 }
 
 /// As [`spend`], for a text that may be matched against `n_patterns` in a row.
 pub(crate) fn spend_on_text(n_bytes: usize, n_patterns: usize) -> bool {
-    if METER.get().is_some_and(|meter| meter.text_bytes_max < n_bytes * n_patterns) {
+    if METER.get().is_some_and(|meter| n_bytes * n_patterns > meter.text_bytes_max) {
         exhaust();
     }
     spend(1 + n_bytes)
@@ -136,12 +136,12 @@ pub(crate) fn read_clock() -> bool {
 
 /// Whether the check must not begin another event.
 pub(crate) fn is_slice_over() -> bool {
-    METER.get().is_some_and(|meter| SLICE <= meter.elapsed)
+    METER.get().is_some_and(|meter| meter.elapsed >= SLICE)
 }
 
 /// Whether work was left out, so that the result for the current event means nothing.
 pub(crate) fn is_exhausted() -> bool {
-    METER.get().is_some_and(|meter| EVENT_TIME_MAX <= meter.elapsed)
+    METER.get().is_some_and(|meter| meter.elapsed >= EVENT_TIME_MAX)
 }
 
 fn is_full_of_errors() -> bool {

@@ -82,7 +82,9 @@ impl Definition<'_> {
 /// Each used subschema that has a `$ref`, with its target.
 fn links(root: &Value) -> Result<Vec<(Identity, &Value)>, FlawAt<'_>> {
     let references = References::of(root)?;
-    let (mut links, mut seen, mut pending) = (Vec::new(), BTreeSet::new(), vec![root]);
+    let mut links = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![root];
     while let Some(schema) = pending.pop() {
         if seen.insert(identity(schema)) {
             check_dialect(schema, root)?;
@@ -127,7 +129,8 @@ fn define<'a>(
     let mut definitions = BTreeMap::new();
     for original in targets.filter(|target| identity(target) != identity(root)) {
         // Unlike `$defs`, this keyword is validated in every draft.
-        let (keyword, name) = ("definitions", format!("{MADE_UP}{}", definitions.len()));
+        let keyword = "definitions";
+        let name = format!("{MADE_UP}{}", definitions.len());
         let definition =
             kept.remove(&identity(original)).unwrap_or(Definition { original, keyword, name });
         definitions.entry(identity(original)).or_insert(definition);

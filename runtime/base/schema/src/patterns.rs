@@ -44,12 +44,13 @@ pub(crate) struct Patterns<'a> {
 
 impl<'a> Patterns<'a> {
     pub(crate) fn of(root: &'a Value) -> Result<Self, FlawAt<'a>> {
-        let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut found = Vec::new();
+        let mut seen = BTreeSet::new();
         for schema in descendants(root) {
             let for_value = text(schema, "pattern").filter(|it| seen.insert(*it));
             found.extend(for_names(schema).chain(for_value).map(|pattern| (schema, pattern)));
         }
-        if PATTERNS_MAX < found.len() {
+        if found.len() > PATTERNS_MAX {
             return Err((root, Flaw::Patterns(PATTERNS_MAX)));
         }
         let n_bytes_max = PATTERN_BYTES_MAX.min(ALL_PATTERNS_BYTES_MAX / found.len().max(1));
@@ -74,7 +75,7 @@ impl<'a> Patterns<'a> {
     /// The longest string that may be matched, if any pattern is checked. A match takes time for each byte of both.
     pub(crate) fn text_bytes_max(&self) -> Option<usize> {
         let n_bytes = EVENT_BYTES_MAX / self.pattern_bytes.div_ceil(SMALL_PATTERN_BYTES);
-        (0 < self.n_checked).then_some(n_bytes)
+        (self.n_checked > 0).then_some(n_bytes)
     }
 
     /// The schema without the unchecked patterns, and without the conditions that depend on them.
@@ -118,7 +119,8 @@ impl<'a> Patterns<'a> {
 
     /// The subschemas that may accept further values, because an unchecked pattern is part of them.
     fn loosened(&self) -> BTreeSet<Identity> {
-        let (mut users, mut pending) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
+        let mut users = BTreeMap::<_, Vec<_>>::new();
+        let mut pending = Vec::new();
         for schema in descendants(self.root) {
             for part in applied_children(schema).chain(target(schema, self.root)) {
                 users.entry(identity(part)).or_default().push(identity(schema));
@@ -182,7 +184,8 @@ fn remove_conditions(
 
 /// Whether all groups and classes are closed. Nearly any other text is a regular expression in some language.
 fn is_balanced(pattern: &str) -> bool {
-    let (mut n_open_groups, mut is_in_class) = (0, false);
+    let mut n_open_groups = 0;
+    let mut is_in_class = false;
     let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
         match character {

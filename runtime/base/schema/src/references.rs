@@ -55,7 +55,7 @@ impl<'a> References<'a> {
         let (address, fragment) = split(text(schema, "$id").unwrap_or_default());
         if !address.is_empty() {
             scope = Resource { uri: scope.resolve(address), schema };
-            if URI_BYTES_MAX < scope.uri.len() {
+            if scope.uri.len() > URI_BYTES_MAX {
                 return Err((schema, Flaw::LongId(URI_BYTES_MAX)));
             }
             self.resources.entry(Rc::clone(&scope.uri)).or_insert(schema);

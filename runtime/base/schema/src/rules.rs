@@ -97,7 +97,7 @@ impl TopicRules {
             let mut runs = unchecked.chunk_by(|a, b| a.kind == b.kind);
             runs.try_for_each(|run| self.check_run((run, n_refused_max), checked, budget))
         });
-        checked.n_checked == events.len() || n_refused_max <= checked.refused.len()
+        checked.n_checked == events.len() || checked.refused.len() >= n_refused_max
     }
 
     /// Checks events of one type. `None` if the call of [`Self::check`] has to end.
@@ -118,7 +118,8 @@ impl TopicRules {
             return (!meter::is_slice_over()).then_some(());
         };
         for event in run {
-            let (idx, result) = (checked.n_checked, check_event(&schemas, event));
+            let idx = checked.n_checked;
+            let result = check_event(&schemas, event);
             match (result, meter::is_exhausted().then_some(budget)) {
                 (_, Some(Budget::Brief)) => return None,
                 (_, Some(Budget::Slice(_))) => checked.refused.push((idx, too_costly(kind, owner))),
@@ -129,7 +130,7 @@ impl TopicRules {
                 }
             }
             checked.n_checked += 1;
-            if meter::is_slice_over() || n_refused_max <= checked.refused.len() {
+            if meter::is_slice_over() || checked.refused.len() >= n_refused_max {
                 return None;
             }
         }
@@ -278,7 +279,8 @@ fn missing_key(
     for (other, other_schema, other_key) in keys {
         // An owner that reads the field as a UUID has its usual spelling.
         if other_schema.is_same_uuid(key.as_bytes(), &other_key) {
-            (schema, key) = (other_schema, other_key);
+            schema = other_schema;
+            key = other_key;
         } else if other_key != key && !schema.is_same_uuid(other_key.as_bytes(), &key) {
             return Err(format!(
                 "is required, because the {owner} and the {other} take it from different fields"

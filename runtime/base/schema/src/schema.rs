@@ -100,7 +100,7 @@ impl Schema {
     /// # Errors
     /// See [`InvalidSchema`].
     pub fn parse(json: &str) -> Result<Self, InvalidSchema> {
-        if SCHEMA_BYTES_MAX < json.len() {
+        if json.len() > SCHEMA_BYTES_MAX {
             return Err(InvalidSchema::TooLarge { n_bytes: json.len() });
         }
         let mut document: Value = serde_json::from_str(json)
@@ -185,7 +185,8 @@ impl KeyField {
         let pointer = pointer.as_str().filter(|it| it.starts_with('/')).ok_or(Flaw::Key)?;
         // A reference may have further keywords beside it.
         let with_target = |schema| successors(Some(schema), |&it| target(it, root));
-        let (mut spellings, mut place) = (Vec::new(), root);
+        let mut spellings = Vec::new();
+        let mut place = root;
         for name in names_in(pointer) {
             let fields = || with_target(place).flat_map(properties);
             let field = fields().find(|(found, _)| **found == name);

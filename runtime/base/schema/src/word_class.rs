@@ -17,7 +17,8 @@ pub(crate) fn widen(pattern: &str) -> String {
         Class,
         NegatedClass,
     }
-    let (mut wide, mut place) = (String::new(), Place::Outside);
+    let mut wide = String::new();
+    let mut place = Place::Outside;
     let mut characters = pattern.chars().peekable();
     while let Some(character) = characters.next() {
         if character == '\\' {

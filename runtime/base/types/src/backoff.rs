@@ -52,7 +52,8 @@ mod tests {
     /// No number of attempts may overflow the delay or take it beyond its limit.
     #[test]
     fn delays_double_up_to_the_limit_until_a_reset() {
-        let (min, max) = (Duration::from_millis(100), Duration::from_millis(500));
+        let min = Duration::from_millis(100);
+        let max = Duration::from_millis(500);
         let mut backoff = Backoff::new(min, max);
         assert_eq!([(); 5].map(|()| backoff.next_delay().as_millis()), [100, 200, 400, 500, 500]);
         assert_eq!(backoff.delay_after(u32::MAX), max);

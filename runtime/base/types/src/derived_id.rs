@@ -31,8 +31,8 @@ pub struct DerivedIds {
 impl DerivedIds {
     /// For the call in which `group` handles the event `cause` of `topic`.
     pub fn new(group: &str, topic: &str, cause: &Event) -> Self {
-        let (is_timer, source) =
-            (cause.is_kind(TIMER_TYPE), cause.header(SOURCE).unwrap_or_default());
+        let is_timer = cause.is_kind(TIMER_TYPE);
+        let source = cause.header(SOURCE).unwrap_or_default();
         // The group names its timer topic already.
         let topic = if is_timer { "" } else { topic };
         let mut seed =
@@ -163,8 +163,8 @@ mod tests {
     /// An inbox would drop one of two events with the same id.
     #[test]
     fn other_work_gets_other_ids() {
-        let (mut same, source) =
-            (ids("g", "in", ORDER), headers::encode([(SOURCE, "s")].into_iter()).unwrap());
+        let mut same = ids("g", "in", ORDER);
+        let source = headers::encode([(SOURCE, "s")].into_iter()).unwrap();
         let all = [
             next(&mut same),
             next(&mut same),

@@ -50,11 +50,13 @@ mod tests {
     fn only_earlier_events_of_the_keys_and_topics_are_hidden() {
         let topics = Some([TopicId::new(1)].into());
         let scope = ErasureScope { keys: [KeyDigest::of(b"ada")].into(), topics };
-        let (index, through) = (LogIndex::new(9), LogIndex::new(7));
+        let index = LogIndex::new(9);
+        let through = LogIndex::new(7);
         let cut = ErasureCut::default();
         let erasure = Erasure { index, through, cut, scope, ts_ms: 0, is_urgent: false };
         let hides = |topic, index, key: &str| {
-            let (topic, key) = (TopicId::new(topic), key.as_bytes());
+            let topic = TopicId::new(topic);
+            let key = key.as_bytes();
             let event =
                 NewEvent { id: "ada", kind: "t", key, time_ms: 0, headers: b"", payload: b"" };
             erasure.hides(

@@ -227,7 +227,8 @@ mod tests {
     #[test]
     fn ids_are_unique_and_contain_their_time() {
         let mut ids = IdMaker::new(SplitMix::new(7));
-        let (mut a, mut b) = ([0; ID_BYTES], [0; ID_BYTES]);
+        let mut a = [0; ID_BYTES];
+        let mut b = [0; ID_BYTES];
         let a = ids.make(1_700_000_000_123, &mut a);
         let b = ids.make(1_700_000_000_123, &mut b);
         assert_ne!(a, b);

@@ -84,7 +84,7 @@ impl NodeId {
 
     /// Whether the process is a service instance, which has no replica and is not trusted.
     pub const fn is_instance(self) -> bool {
-        INSTANCES_FROM <= self.0
+        self.0 >= INSTANCES_FROM
     }
 }
 

@@ -51,7 +51,8 @@ impl SchemaOwner {
         if is_allowed {
             return Ok(());
         }
-        let (credential, topic) = (credential.clone(), topic.clone());
+        let credential = credential.clone();
+        let topic = topic.clone();
         Err(match self {
             Self::Publisher(_) => Forbidden::Publish { credential, topic },
             Self::Consumer(group) => Forbidden::Consume { credential, group: group.clone(), topic },

@@ -28,7 +28,7 @@ pub trait Rng: Send {
     /// # Panics
     /// If `end` is 0.
     fn below(&mut self, end: u64) -> u64 {
-        assert!(0 < end, "`end` must be positive");
+        assert!(end > 0, "`end` must be positive");
         // The high half of the product; its bias is below end / 2^64.
         ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }

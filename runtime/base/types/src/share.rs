@@ -102,9 +102,12 @@ impl Share {
 impl Usage {
     /// Adds up amounts. Each comes with `true` if the credential holds it.
     pub fn of(amounts: impl Iterator<Item = (bool, usize)>) -> Self {
-        amounts.fold(Self::default(), |usage, (is_own, amount)| match is_own {
-            true => Self { n_own: usage.n_own + amount, ..usage },
-            false => Self { n_others: usage.n_others + amount, ..usage },
+        amounts.fold(Self::default(), |usage, (is_own, amount)| {
+            if is_own {
+                Self { n_own: usage.n_own + amount, ..usage }
+            } else {
+                Self { n_others: usage.n_others + amount, ..usage }
+            }
         })
     }
 }

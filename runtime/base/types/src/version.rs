@@ -55,14 +55,14 @@ pub struct UnknownVersion(pub u32);
 
 impl fmt::Display for UnknownVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (found, release, newest) = (self.0, env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST);
+        let found = self.0;
+        let release = env!("CARGO_PKG_VERSION");
+        let newest = ClusterVersion::NEWEST;
         write!(f, "the data has cluster version {found}, ")?;
-        match u32::from(newest.0) < found {
-            true => write!(
-                f,
-                "and tidings {release} reads versions up to {newest}; use a newer tidings"
-            ),
-            false => write!(f, "from before tidings 0.1; use the program that wrote it"),
+        if u32::from(newest.0) < found {
+            write!(f, "and tidings {release} reads versions up to {newest}; use a newer tidings")
+        } else {
+            write!(f, "from before tidings 0.1; use the program that wrote it")
         }
     }
 }

@@ -61,7 +61,8 @@ impl<'a> Principal<'a> {
     /// `None` if the instance is closed, or has no valid credential.
     pub(crate) fn of(state: &'a StateMachine, id: NodeId) -> Option<Self> {
         let instance = state.instance(id)?;
-        let (process, credential) = ((id, instance.incarnation), instance.credential.as_ref()?);
+        let process = (id, instance.incarnation);
+        let credential = instance.credential.as_ref()?;
         Some(Self {
             state,
             process,
@@ -87,7 +88,8 @@ impl<'a> Principal<'a> {
                 let Some(records) = records.filter(|it| is_own(it) && !it.is_scheduled()) else {
                     return Err(BadMessage::InvalidSection);
                 };
-                let (producer, sequence) = (records.producer, records.sequence);
+                let producer = records.producer;
+                let sequence = records.sequence;
                 let refusal = |refused| BatchReply {
                     producer,
                     sequence,
@@ -129,7 +131,8 @@ impl<'a> Principal<'a> {
             |it: &&_| group.is_own_topic(it) || self.permissions.may_consume(group, it);
         if let Some(topic) = topics.find(|topic| !is_allowed(topic)) {
             Forbidden::check_public(topic)?;
-            let (credential, topic) = (self.credential.clone(), topic.clone());
+            let credential = self.credential.clone();
+            let topic = topic.clone();
             let group = service_of(group.as_str()).0.to_owned();
             return Err(Forbidden::Consume { credential, group, topic }.into());
         }
@@ -161,9 +164,8 @@ impl<'a> Principal<'a> {
         command: &mut Command,
         check_events: impl FnOnce() -> EventsResult,
     ) -> Result<(), Refused> {
-        let check_own = |process| match process == self.process {
-            true => Ok(()),
-            false => Err(Refused::from(Forbidden::Command)),
+        let check_own = |process| {
+            if process == self.process { Ok(()) } else { Err(Refused::from(Forbidden::Command)) }
         };
         if let Command::RegisterSchema { topic, schema } = command {
             return self.check_schema_owner(topic, &mut schema.owner);

@@ -123,7 +123,7 @@ pub fn declared<'a>(
         if declared.insert(ScheduleName::of(None, name)?, timing).is_some() {
             return Err(ScheduleRefused::invalid(name, &"the service declares it twice"));
         }
-        if GROUP_SCHEDULES_MAX < declared.len() {
+        if declared.len() > GROUP_SCHEDULES_MAX {
             return Err(ScheduleRefused::TooMany);
         }
     }

@@ -390,7 +390,8 @@ impl Dispatcher {
     /// The state of a group's events; `None` if the group is unknown.
     pub(crate) fn observe(&self, group: GroupId) -> Option<GroupCounts> {
         let scheduler = &self.groups.get(&group)?.scheduler;
-        let (events, n_blocked) = (scheduler.events(), scheduler.n_blocked());
+        let events = scheduler.events();
+        let n_blocked = scheduler.n_blocked();
         Some(GroupCounts {
             n_queued: events.count(Stage::Waiting).saturating_sub(n_blocked),
             n_in_flight: events.count(Stage::InFlight),
@@ -428,7 +429,9 @@ impl Dispatcher {
         let ids = member_idx.into_iter().flat_map(|idx| found.scheduler.batches().unreported(idx));
         let describe = |id| {
             let tracked = found.scheduler.get(id);
-            let (topic, offset, n_crashes) = (tracked.topic, tracked.offset, tracked.n_crashes());
+            let topic = tracked.topic;
+            let offset = tracked.offset;
+            let n_crashes = tracked.n_crashes();
             PoisonEvent { group, topic, offset, n_crashes }
         };
         ids.map(describe).collect()
@@ -484,7 +487,8 @@ impl Dispatcher {
     /// A seek has moved the group. All its state is dropped, and the processes that run its service report
     /// the events that they hold, as to a new leader.
     fn restart_group(&mut self, snapshot: &GroupSnapshot) {
-        let (mut sessions, before) = (self.sessions.clone(), self.groups.get(&snapshot.group));
+        let mut sessions = self.sessions.clone();
+        let before = self.groups.get(&snapshot.group);
         sessions.retain(|&node, _| before.is_none_or(|it| it.members.find(node).is_some()));
         self.remove_group(snapshot.group);
         self.apply_snapshot(snapshot);

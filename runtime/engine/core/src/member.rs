@@ -203,7 +203,8 @@ impl Member {
         out: &mut Vec<Output<R>>,
     ) {
         let service = self.groups.entry(group).or_default();
-        (service.declaration, service.drains_since) = (Some(declaration.clone()), None);
+        service.declaration = Some(declaration.clone());
+        service.drains_since = None;
         if self.is_draining {
             return self.drain(now, group, out);
         }
@@ -298,7 +299,8 @@ impl Member {
     /// in a new term.
     pub(crate) fn start_session(&mut self, now: Duration) {
         self.n_sessions += 1;
-        let (incarnation, number) = (self.incarnation, self.n_sessions);
+        let incarnation = self.incarnation;
+        let number = self.n_sessions;
         self.session = Some(SessionId { incarnation, number });
         self.received_bytes = 0;
         for part in self.resume() {
@@ -312,7 +314,7 @@ impl Member {
     /// Gives up all events if no link could carry the resume. That takes many emitted
     /// events and a log that has not committed for long. Returns whether it has given them up.
     pub(crate) fn shrink_resume<R>(&mut self, now: Duration, out: &mut Vec<Output<R>>) -> bool {
-        let is_too_large = RESUME_BYTES_MAX < self.resume().iter().map(Resume::n_bytes).sum();
+        let is_too_large = self.resume().iter().map(Resume::n_bytes).sum() > RESUME_BYTES_MAX;
         if is_too_large {
             for group in self.groups.keys().copied().collect::<Vec<_>>() {
                 self.void_all(now, group, |_| true, out);
@@ -383,7 +385,7 @@ impl Member {
             return None;
         }
         self.received_bytes += message.paced_bytes();
-        if MEMBER_RECEIVED_BYTES <= self.received_bytes {
+        if self.received_bytes >= MEMBER_RECEIVED_BYTES {
             let n_bytes = std::mem::take(&mut self.received_bytes) as u64;
             self.send(ToLeader::Received { n_bytes });
         }
@@ -522,8 +524,9 @@ impl Member {
             self.groups.get_mut(&group).filter(|it| !it.is_on_hold).and_then(|it| it.pool.assign())
         {
             let held = self.held(group, batch).expect("a batch in the queue is held");
-            (held.worker, held.return_at) = (Some(worker), None);
-            if 1 < deliveries.len() {
+            held.worker = Some(worker);
+            held.return_at = None;
+            if deliveries.len() > 1 {
                 self.start_timer(now, (group, batch));
             }
             out.push(Output::Deliver { group, worker, batch, deliveries });
@@ -562,9 +565,11 @@ impl Member {
     ) {
         let Some(service) = self.groups.get_mut(&group) else { return };
         let Some(held) = service.batches.get(&batch) else { return };
-        let (worker, n_returned) = (held.worker.unwrap_or_default(), held.n_unreported() as u32);
+        let worker = held.worker.unwrap_or_default();
+        let n_returned = held.n_unreported() as u32;
         service.pool.withdraw(batch);
-        let (outcomes, duration) = (Vec::new(), Duration::ZERO);
+        let outcomes = Vec::new();
+        let duration = Duration::ZERO;
         let report = BatchReport { batch, outcomes, n_returned, is_last: true, duration };
         self.report(now, (group, worker), report, out);
     }
@@ -599,7 +604,8 @@ impl Member {
             return;
         };
         held.report(&report);
-        let (is_void, is_last) = (held.is_void, report.is_last);
+        let is_void = held.is_void;
+        let is_last = report.is_last;
         if let Some(worker) = held.worker.filter(|_| is_last) {
             service.pool.release(worker);
             service.void_workers.remove(&worker);
@@ -607,7 +613,7 @@ impl Member {
         if held.is_finished() {
             service.batches.remove(&report.batch);
         }
-        let has_news = !report.outcomes.is_empty() || 0 < report.n_returned;
+        let has_news = !report.outcomes.is_empty() || report.n_returned > 0;
         if !is_void && has_news {
             split_report(report, |report| self.send(ToLeader::Report { group, worker, report }));
         } else if is_void && is_last {

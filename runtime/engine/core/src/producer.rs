@@ -68,7 +68,7 @@ const _: () = assert!(2 * GIVE_UP_AFTER.as_secs() <= PRODUCER_IDLE_MAX.as_secs()
 
 /// Whether a token identifies a proposal of a producer.
 pub(crate) const fn is_proposal(token: Token) -> bool {
-    PROPOSAL_TOKEN_MIN <= token.get()
+    token.get() >= PROPOSAL_TOKEN_MIN
 }
 
 /// Sends the batches of a process, in order.
@@ -182,7 +182,7 @@ impl<R: Rng> Producer<R> {
             self.in_flight.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX || batch.deadline <= now,
             "a batch is sent only when `send_at` allows it"
         );
-        if COMPRESSED_BATCH_BYTES_MIN <= batch.n_bytes && now < batch.deadline {
+        if batch.n_bytes >= COMPRESSED_BATCH_BYTES_MIN && now < batch.deadline {
             self.n_compressions += 1;
             self.compressions.push(batch.start_compression(self.n_compressions));
         }

@@ -73,7 +73,8 @@ pub(crate) fn screen(message: &Message) -> Result<Findings, BadMessage> {
 fn screen_outcomes<'a>(
     outcomes: impl Iterator<Item = (Option<&'a DeliveryResult>, Option<&'a StateChange>)>,
 ) -> Result<Findings, BadMessage> {
-    let (mut findings, mut n_bytes_left) = (Findings::new(), FRAME_BYTES_MAX);
+    let mut findings = Findings::new();
+    let mut n_bytes_left = FRAME_BYTES_MAX;
     let mut count = |n_bytes| {
         n_bytes_left = n_bytes_left.checked_sub(n_bytes).ok_or(BadMessage::TooLarge)?;
         Ok(())
@@ -106,7 +107,7 @@ impl Claims {
 
     fn of_emitted(sections: &[Bytes]) -> Option<Self> {
         // Each section has a length before it.
-        if SECTION_BYTES_MAX < sections.len() * size_of::<u64>() + emitted_bytes(sections) {
+        if sections.len() * size_of::<u64>() + emitted_bytes(sections) > SECTION_BYTES_MAX {
             return None;
         }
         let mut claims = Self::default();
@@ -123,7 +124,7 @@ impl Claims {
     }
 
     fn add_records(&mut self, records: &Records) -> Option<()> {
-        if SECTION_BYTES_MAX < records.n_bytes() || records.check().is_err() {
+        if records.n_bytes() > SECTION_BYTES_MAX || records.check().is_err() {
             return None;
         }
         self.topics.insert(records.topic);

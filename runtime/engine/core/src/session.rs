@@ -337,10 +337,10 @@ impl ResumeBatch {
     /// The first inconsistency.
     pub(crate) fn check(&self) -> Result<(), BadMessage> {
         let invalid = |why| Err(BadMessage::InvalidBatch { batch: self.batch, reason: why });
-        if self.n_events == 0 || DELIVERY_EVENTS_MAX < self.n_events as usize {
+        if self.n_events == 0 || self.n_events as usize > DELIVERY_EVENTS_MAX {
             return invalid("it is empty or too long");
         }
-        if self.n_events < self.n_reported || BATCHES_MAX <= self.batch.get() {
+        if self.n_events < self.n_reported || self.batch.get() >= BATCHES_MAX {
             return invalid("its numbers are out of range");
         }
         let positions = self.events.iter().map(|event| event.position);

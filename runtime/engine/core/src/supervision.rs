@@ -185,7 +185,12 @@ impl Supervision {
     pub fn starts(&mut self, idx: usize, ticket: u64, now: Duration) -> bool {
         let child =
             self.children.get_mut(idx).filter(|child| child.phase == ChildPhase::Starting(ticket));
-        child.map(|child| (child.phase, child.started) = (ChildPhase::Running, now)).is_some()
+        child
+            .map(|child| {
+                child.phase = ChildPhase::Running;
+                child.started = now;
+            })
+            .is_some()
     }
 
     /// For how long a task that has just started must run until it is up.
@@ -197,7 +202,9 @@ impl Supervision {
     pub fn came_up(&mut self, idx: usize) {
         if let Some(child) = self.children.get_mut(idx).filter(|it| it.phase == ChildPhase::Running)
         {
-            (child.phase, child.works, child.crashes) = (ChildPhase::Up, true, CrashHistory::new());
+            child.phase = ChildPhase::Up;
+            child.works = true;
+            child.crashes = CrashHistory::new();
             self.failing.remove(&idx);
         }
     }
@@ -207,9 +214,10 @@ impl Supervision {
         let Some(&failing) = self.failing.first() else { return Health::Healthy };
         let unaffected =
             self.children.iter().take(self.first_restarted_with(failing).unwrap_or(usize::MAX));
-        match unaffected.skip(first_worker).any(|child| child.works) {
-            true => Health::Degraded(failing),
-            false => Health::Down(failing),
+        if unaffected.skip(first_worker).any(|child| child.works) {
+            Health::Degraded(failing)
+        } else {
+            Health::Down(failing)
         }
     }
 
@@ -248,7 +256,7 @@ impl Supervision {
         let uptime = now.saturating_sub(child.started);
         // A permanent task may do its work and return, but a task that returns at once has done none.
         if exit_reason == ExitReason::OverEvent
-            || (exit_reason == ExitReason::Done && RESTART_DELAY_MIN <= uptime)
+            || (exit_reason == ExitReason::Done && uptime >= RESTART_DELAY_MIN)
         {
             child.crashes = CrashHistory::new();
             return self.restart(idx, Duration::ZERO, actions);
@@ -258,7 +266,7 @@ impl Supervision {
             self.failing.insert(idx);
         }
         let after = child.crashes.on_crash(uptime, now);
-        if self.escalate_after.is_some_and(|limit| limit <= child.crashes.crashing_for(now)) {
+        if self.escalate_after.is_some_and(|limit| child.crashes.crashing_for(now) >= limit) {
             actions.push(SupervisorAction::Escalate(idx));
             return self.end(actions);
         }
@@ -323,7 +331,8 @@ impl Supervision {
         };
         // A joint restart that is in progress is extended.
         let joint_restart = self.joint_restart.unwrap_or(JointRestart { first, after });
-        let (first, after) = (joint_restart.first.min(first), joint_restart.after.max(after));
+        let first = joint_restart.first.min(first);
+        let after = joint_restart.after.max(after);
         self.joint_restart = Some(JointRestart { first, after });
         self.stop_from(first, actions);
         self.continue_restart(actions);
@@ -347,7 +356,7 @@ impl Supervision {
     /// Starts the children of a joint restart once all of them have exited.
     fn continue_restart(&mut self, actions: &mut Vec<SupervisorAction>) {
         let Some(JointRestart { first, after }) = self.joint_restart else { return };
-        if 0 < self.n_stopping {
+        if self.n_stopping > 0 {
             return;
         }
         self.joint_restart = None;

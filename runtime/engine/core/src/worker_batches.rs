@@ -112,7 +112,8 @@ impl WorkerBatches {
     pub fn deliver(&mut self, batch: BatchId, deliveries: Vec<Delivery>) {
         assert!(self.is_idle(), "a worker gets a batch only after its last report");
         assert!((1..=DELIVERY_EVENTS_MAX).contains(&deliveries.len()), "the member checks batches");
-        (self.batch, self.rest) = (Some(batch), deliveries.into());
+        self.batch = Some(batch);
+        self.rest = deliveries.into();
     }
 
     /// Starts the next event. Returns `None` if the worker has nothing to start, or if its process has
@@ -264,8 +265,11 @@ impl WorkerBatches {
             duration: now.saturating_sub(self.started_at.unwrap_or(now)),
         };
         if report.is_last {
-            (self.failed_keys, self.run) = (FailedKeys::default(), KeyRun::default());
-            (self.batch, self.started_at, self.is_taken) = (None, None, false);
+            self.failed_keys = FailedKeys::default();
+            self.run = KeyRun::default();
+            self.batch = None;
+            self.started_at = None;
+            self.is_taken = false;
             self.rest = VecDeque::new();
         }
         Some(report)

@@ -65,14 +65,15 @@ impl Acceptor {
     pub(crate) async fn run(self, listener: TcpListener) {
         let acceptor = Arc::new(self);
         let n_max = (descriptors::limit() / STRANGERS_SHARE).clamp(1, LINK_STRANGERS_MAX);
-        let (mut strangers, errors) = (Strangers::default(), LogLimit::new());
+        let mut strangers = Strangers::default();
+        let errors = LogLimit::new();
         loop {
             let accepted =
                 poll_fn(|context| LINKS.poll_open(|| listener.poll_accept(context))).await;
             strangers.forget_finished();
             match accepted {
                 Ok((stream, from)) => {
-                    if n_max <= strangers.handshakes.len() {
+                    if strangers.handshakes.len() >= n_max {
                         Resource::ClusterConnections.note_shortage();
                         strangers.close_oldest().await;
                     }
@@ -81,7 +82,7 @@ impl Acceptor {
                     strangers.handshakes.push_back(strangers.tasks.spawn(handshake));
                 }
                 // The newest connection may be a node in its handshake.
-                Err(error) if is_exhausted(&error) && 1 < strangers.handshakes.len() => {
+                Err(error) if is_exhausted(&error) && strangers.handshakes.len() > 1 => {
                     strangers.close_oldest().await;
                 }
                 Err(error) => {
@@ -142,7 +143,8 @@ impl Acceptor {
         hello: &Hello,
         certificate: Option<&CertificateDer<'_>>,
     ) -> Result<mpsc::Sender<Connection>, Refusal> {
-        let (own, node) = (&self.network.own, hello.identity.node);
+        let own = &self.network.own;
+        let node = hello.identity.node;
         if !certificate.is_some_and(|certificate| is_named(certificate, node)) {
             return Err(Refusal::OtherCertificate(node));
         }

@@ -100,7 +100,8 @@ impl Credentials {
 
     /// A new authority works at once, but the next start takes the id of the cluster from it.
     fn check_cluster(&self) -> Result<(), CertsError> {
-        let (found, own) = (cluster_id(&self.dir)?, self.cluster);
+        let found = cluster_id(&self.dir)?;
+        let own = self.cluster;
         if found == own {
             return Ok(());
         }
@@ -151,7 +152,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (dir, authority) = (dir.path(), dir.path().join(AUTHORITY));
         write(dir, 2100, 2200);
-        let (cluster, first) = (cluster_id(dir).unwrap(), fs::read_to_string(&authority).unwrap());
+        let cluster = cluster_id(dir).unwrap();
+        let first = fs::read_to_string(&authority).unwrap();
         let credentials = Credentials::load(NODE, cluster, dir).unwrap();
         let reloaded = || {
             credentials.reload();

@@ -118,7 +118,7 @@ impl Hello {
         let others = self.addresses.iter().filter(|(other, _)| *other != node);
         for (node, address) in own.into_iter().chain(others) {
             let Ok(n_bytes) = u8::try_from(address.len()) else { continue };
-            if ADDRESSES_BYTES_MAX < addresses.len() + address.len() {
+            if addresses.len() + address.len() > ADDRESSES_BYTES_MAX {
                 break;
             }
             addresses.extend_from_slice(&node.get().to_le_bytes());
@@ -140,11 +140,13 @@ impl Hello {
             process: reader.u64()?,
             is_relaxed: reader.u8()? != 0,
         };
-        let (token, actor) = (reader.u64()?, reader.u64()?);
+        let token = reader.u64()?;
+        let actor = reader.u64()?;
         let mut addresses = BTreeMap::new();
         let n_addresses = if reader.n_left() == 0 { 0 } else { reader.u8()? };
         for _ in 0..n_addresses {
-            let (node, n_bytes) = (reader.u32()?, reader.u8()?);
+            let node = reader.u32()?;
+            let n_bytes = reader.u8()?;
             let address = reader.bytes(n_bytes.into())?;
             let address = String::from_utf8(address.to_vec());
             let is_text = |address: &String| !address.contains(char::is_control);
@@ -251,7 +253,8 @@ mod tests {
     fn nodes_that_do_not_match_refuse_each_other() {
         let own = hello().identity;
         assert_eq!(own.check(&own), Ok(()));
-        let (node, peer) = (NodeId::new(4), NodeId::new(9));
+        let node = NodeId::new(4);
+        let peer = NodeId::new(9);
         let other = Identity { node: peer, ..hello().identity };
         let cases = [
             (Identity { is_relaxed: false, ..other.clone() }, Refusal::OtherTimeouts(node, peer)),

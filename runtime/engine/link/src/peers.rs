@@ -90,7 +90,7 @@ impl Peers {
     pub(crate) fn learn(&self, from: Option<NodeId>, addresses: Addresses) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         for (node, address) in addresses {
-            if node == self.own.0 || PEERS_MAX <= known.len() || self.is_removed(node) {
+            if node == self.own.0 || known.len() >= PEERS_MAX || self.is_removed(node) {
                 continue;
             }
             if let Some(found) = known.get(&node) {
@@ -138,7 +138,8 @@ impl Peers {
         let Some(path) = &self.file else { return true };
         let peers =
             self.all().into_iter().map(|peer| format!("{}={}\n", peer.id(), peer.address()));
-        let (text, unfinished) = (peers.collect::<String>(), path.with_extension("tmp"));
+        let text = peers.collect::<String>();
+        let unfinished = path.with_extension("tmp");
         let written = match tokio::fs::write(&unfinished, text).await {
             Ok(()) => tokio::fs::rename(&unfinished, path).await,
             Err(error) => Err(error),

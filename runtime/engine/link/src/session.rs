@@ -176,7 +176,8 @@ impl Session {
 /// Encodes frames on the thread of the links, and sends them to an actor of the peer.
 async fn forward(mut frames: UnboundedReceiver<Frame<Body>>, target: ActorCell) {
     while let Some(frame) = frames.recv().await {
-        let (variant, args) = (String::new(), frame.encode());
+        let variant = String::new();
+        let args = frame.encode();
         let cast = SerializedMessage::Cast { variant, args, metadata: None };
         if target.send_serialized(cast).is_err() {
             return;

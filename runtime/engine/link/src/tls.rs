@@ -48,8 +48,9 @@ impl Tls {
     /// # Errors
     /// If a file is missing or invalid, or if peers would refuse the certificate.
     pub(crate) fn load(node: NodeId, dir: &Path) -> Result<Self, CertsError> {
-        let (authority, certificate, key) =
-            (dir.join(AUTHORITY), dir.join(CERTIFICATE), dir.join(KEY));
+        let authority = dir.join(AUTHORITY);
+        let certificate = dir.join(CERTIFICATE);
+        let key = dir.join(KEY);
         let mut roots = RootCertStore::empty();
         let authorities = certificates(&authority)?;
         for root in &authorities {

@@ -92,9 +92,10 @@ pub enum ReadError {
 
 impl From<JoinError> for ReadError {
     fn from(error: JoinError) -> Self {
-        match error.is_cancelled() {
-            true => CallError::Stopped.into(),
-            false => Self::Log { reason: error.to_string() },
+        if error.is_cancelled() {
+            CallError::Stopped.into()
+        } else {
+            Self::Log { reason: error.to_string() }
         }
     }
 }

@@ -81,7 +81,8 @@ pub struct NodeHandle {
 
 impl NodeHandle {
     pub(crate) fn new(shared: Arc<Shared>, pubsub: ActorRef<ToPubSub>, seed: u64) -> Self {
-        let (ids, commands) = (IdMaker::new(SplitMix::new(seed)), CommandClient { pubsub });
+        let ids = IdMaker::new(SplitMix::new(seed));
+        let commands = CommandClient { pubsub };
         let publisher = RawPublisher::new(Arc::clone(&shared), commands.clone(), ids);
         Self { shared, commands, publisher }
     }
@@ -108,7 +109,8 @@ impl NodeHandle {
 
     /// Returns access to the facts that the node knows about itself.
     pub fn reports(&self) -> Reports {
-        let (commands, publisher) = (self.commands.clone(), self.publisher());
+        let commands = self.commands.clone();
+        let publisher = self.publisher();
         Reports { shared: Arc::clone(&self.shared), commands, publisher }
     }
 
@@ -213,7 +215,7 @@ impl NodeHandle {
     /// A node with a full disk may take no entries for a long time. Its callers had better ask another node.
     async fn wait_until_applied(&self, index: LogIndex) -> Result<(), CommandError> {
         let applied = call(&self.commands.pubsub, |port| ToPubSub::WaitUntilApplied(index, port));
-        if 0 < self.shared.storage().reader.spare_bytes() {
+        if self.shared.storage().reader.spare_bytes() > 0 {
             return Ok(applied.await?);
         }
         Ok(timeout(FULL_DISK_WAIT_MAX, applied).await.map_err(|_| CommandError::NotProposed)??)
@@ -254,7 +256,8 @@ impl NodeHandle {
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn export_state(&self, since: Option<CommitMark>) -> Result<Vec<u8>, CallError> {
-        let (cluster, wall_ms) = (self.shared.identity.cluster, self.wall_ms());
+        let cluster = self.shared.identity.cluster;
+        let wall_ms = self.wall_ms();
         let query = move |replica: &Replica| {
             let continues = since.is_some_and(|mark| replica.contains(mark));
             (replica.state().clone(), replica.commit_mark(), continues, replica.store().newest().0)
@@ -274,7 +277,8 @@ impl NodeHandle {
     /// # Errors
     /// If the node has stopped or does not answer.
     pub async fn export_retractions(&self) -> Result<Vec<u8>, CallError> {
-        let (cluster, wall_ms) = (self.shared.identity.cluster.to_string(), self.wall_ms());
+        let cluster = self.shared.identity.cluster.to_string();
+        let wall_ms = self.wall_ms();
         let state = self.read_state(|state| Box::new(state.clone())).await?;
         let encode = move || state.retractions(cluster, wall_ms).encode();
         self.core().spawn_blocking(encode).await.map_err(|_| CallError::Stopped)

@@ -83,7 +83,8 @@ impl Leases {
         (terms, hosting): (LeaseTerms, Hosting),
         holder: Option<&Secret>,
     ) -> Result<Grant, LeaseError> {
-        let (group, until) = (&consumer.group, Instant::now() + terms.wait);
+        let group = &consumer.group;
+        let until = Instant::now() + terms.wait;
         if self.node.shared.registry.read(|services| services.contains_key(group)) {
             return Err(LeaseError::GroupOfService { group: group.clone() });
         }
@@ -114,7 +115,8 @@ impl Leases {
     /// Ends a lease that its client does not get. Its events lose no attempt.
     pub fn give_back(&self, lease: &Lease) {
         let release = |idx| EventOutcome { idx, outcome: Outcome::Release, duration: None };
-        let (number, outcomes) = (lease.id.number, (0..lease.events.len()).map(release).collect());
+        let number = lease.id.number;
+        let outcomes = (0..lease.events.len()).map(release).collect();
         let report =
             Request::Report { number, outcomes, holder: None, reply: oneshot::channel().0 };
         // If this fails, the lease expires.
@@ -141,7 +143,8 @@ impl Leases {
         outcomes: Vec<EventOutcome>,
         holder: Option<&Secret>,
     ) -> Result<LeaseState, LeaseError> {
-        let (number, holder) = (lease.number, holder.cloned());
+        let number = lease.number;
+        let holder = holder.cloned();
         let request = |reply| Request::Report { number, outcomes, holder, reply };
         ask((self.queue_of_lease(lease)?, &lease.group), request).await
     }
@@ -236,7 +239,8 @@ impl Leases {
     }
 
     async fn run_task(self, task: Task, hosting: Hosting, mut requests: Receiver<Request>) {
-        let (node, Task { id, consumer, instance, .. }) = (&self.node, &task);
+        let node = &self.node;
+        let Task { id, consumer, instance, .. } = &task;
         let opened =
             instance.get_or_try_init(|| joining::open(node, &consumer.client, hosting)).await;
         if let Ok(hosted) = opened {

@@ -44,7 +44,8 @@ pub(crate) async fn leave_while_blocked(node: NodeHandle) {
     let mut left = BTreeMap::<GroupName, GroupId>::new();
     while shared.timeout_factor.is_some() && commands.pubsub.get_status() < ActorStatus::Stopping {
         sleep(BLOCKED_CHECK_INTERVAL).await;
-        let (blockage, now) = (shared.lock_blockage().clone(), shared.clock.now());
+        let blockage = shared.lock_blockage().clone();
+        let now = shared.clock.now();
         let running;
         (left, running) = left.into_iter().partition(|(name, _)| blockage.is_blocked(name));
         for (name, group) in running {
@@ -137,7 +138,7 @@ pub(crate) async fn log_poison_events(node: NodeHandle, poison_events: Vec<Poiso
             "process crashed while this event was handled; it is delivered alone"
         );
     }
-    if 0 < n_more {
+    if n_more > 0 {
         warn!(n_more, "process crashed while more events were handled; they are delivered alone");
     }
 }

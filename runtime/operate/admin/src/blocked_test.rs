@@ -37,7 +37,8 @@ impl Handler for Blocking {
         events: &'a mut WorkerEvents,
     ) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(async move {
-            let (Self(node, gate), mut next) = (self, events.next());
+            let Self(node, gate) = self;
+            let mut next = events.next();
             while let Some(delivery) = next {
                 let own = (*node, str::from_utf8(delivery.event.payload()).unwrap());
                 let closed = gate.closed.lock().unwrap();
@@ -111,7 +112,7 @@ impl Cluster {
         self.gate.close_for(&[(2, "plain")]);
         let is_blocking = || {
             let service = self.nodes[1].admin.reports.service_tree(&group()).unwrap();
-            service.children.iter().any(|child| child.blocked_ms.is_some_and(|ms| 100 < ms))
+            service.children.iter().any(|child| child.blocked_ms.is_some_and(|ms| ms > 100))
         };
         for key in (0..2_000).take_while(|_| !is_blocking()) {
             let keys = [0, 1, 2, 3, 4, 5, 6, 7].map(|n| format!("{key}-{n}"));
@@ -198,7 +199,7 @@ async fn one_blocked_handler_is_a_problem_and_its_node_stays() {
     cluster.gate.close_for(&[(1, "poison"), (2, "poison"), (3, "poison")]);
     publish(&cluster.nodes[0], "k", "poison").await;
     let is_named = |readers: &GroupInfo, problems: &[_]| {
-        find(problems, "blocking").is_some() && 9_000 < readers.oldest_unsettled_ms
+        find(problems, "blocking").is_some() && readers.oldest_unsettled_ms > 9_000
     };
     let found = cluster.until("the handler is named", is_named).await;
     let [problem] = &found.problems[..] else { panic!("{:?}", found.problems) };

@@ -59,7 +59,8 @@ pub(crate) fn cell_info(cell: Cell, bridges: &[BridgeInfo]) -> CellInfo {
         bridges.iter().filter(move |it| bridge_group(&it.name).starts_with(prefix)).map(|it| it.lag)
     };
     let Cell { number, n_cells, n_partitions, .. } = cell;
-    let (lag, unsent) = (lags(READER_PREFIX).sum(), lags(SENDER_PREFIX).flatten().sum());
+    let lag = lags(READER_PREFIX).sum();
+    let unsent = lags(SENDER_PREFIX).flatten().sum();
     CellInfo { number, n_cells, partitions: cell.partitions().collect(), n_partitions, lag, unsent }
 }
 
@@ -114,11 +115,13 @@ fn with_group(mut bridge: BridgeInfo, groups: &[GroupInfo]) -> BridgeInfo {
     let name = bridge_group(&bridge.name);
     let Some(group) = groups.iter().find(|group| group.name == name) else { return bridge };
     if group.state != "running" {
-        (bridge.state, bridge.state_since) = (group.state.clone(), group.state_since.clone());
+        bridge.state = group.state.clone();
+        bridge.state_since = group.state_since.clone();
     }
     // The broker may take other keys meanwhile, and the next attempt can be minutes away.
-    if group.state == "running" && 0 < group.retrying && bridge.state != "failing" {
-        (bridge.state, bridge.state_since) = ("failing".to_owned(), None);
+    if group.state == "running" && group.retrying > 0 && bridge.state != "failing" {
+        bridge.state = "failing".to_owned();
+        bridge.state_since = None;
     }
     // After a restart, only the group remembers the error.
     bridge.last_error = bridge.last_error.or_else(|| group.last_error.clone());

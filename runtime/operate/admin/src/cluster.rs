@@ -178,7 +178,8 @@ impl Admin {
     }
 
     async fn instance_views(&self, scope: &Scope) -> Result<Vec<InstanceView>, CallError> {
-        let (reports, wanted) = (self.reports.clone(), scope.clone());
+        let reports = self.reports.clone();
+        let wanted = scope.clone();
         let reporting = reports.instances_within(scope);
         let open = self.node.read_state(move |state| {
             OpenInstance::within(state, (&wanted, reporting), |id| reports.instance(id))
@@ -187,14 +188,17 @@ impl Admin {
     }
 
     async fn node_views(&self, scope: &Scope) -> Result<Vec<LocalView>, CallError> {
-        let (wanted, question) = (scope.clone(), Question::View(scope.clone()));
+        let wanted = scope.clone();
+        let question = Question::View(scope.clone());
         let query = move |replica: &Replica| {
             let removed: Vec<_> = replica.removed().collect();
             (ReplicaReport::of(replica, &wanted), replica.members(), removed)
         };
         let (replica, members, removed) = self.reports.replica(query).await?;
-        let (leader, report) = (replica.status.leader, self.reports.node_within(scope));
-        let (links, halted) = (report.links.clone(), report.halted.clone());
+        let leader = replica.status.leader;
+        let report = self.reports.node_within(scope);
+        let links = report.links.clone();
+        let halted = report.halted.clone();
         let own = (self.node.id(), self.describe_node(replica, report, scope).await?);
         let mut answers = self.control.ask_admins::<LocalView>(&question, VIEW_TIMEOUT).await;
         let now = self.node.now();
@@ -220,7 +224,7 @@ impl Admin {
             node.round_trip_us = link.round_trip.map(|time| time.as_micros() as u64);
             (node.state, node.state_since) = match link.is_up {
                 false => ("unreachable".to_owned(), link.down_for.and_then(ago)),
-                true if SILENT_MAX < silent => ("not_responding".to_owned(), ago(silent)),
+                true if silent > SILENT_MAX => ("not_responding".to_owned(), ago(silent)),
                 true => ("up".to_owned(), node.state_since.take()),
             };
             // An old view may name an earlier leader.
@@ -262,7 +266,8 @@ impl Admin {
         scope: &Scope,
     ) -> Result<LocalView, CallError> {
         let ReplicaReport { status, version, version_max, members, groups, findings } = replica;
-        let (mut backlogs, mut busy) = (BTreeMap::new(), BTreeMap::new());
+        let mut backlogs = BTreeMap::new();
+        let mut busy = BTreeMap::new();
         for (group, backlog) in self.reports.backlogs(groups.clone()).await? {
             let group = self.reports.group_text(group);
             let by_node = backlog.members.iter().map(|it| (it.node.to_string(), it.n_busy));

@@ -34,7 +34,8 @@ impl Admin {
         topics: Vec<TopicView>,
         published: impl Fn(&TopicView) -> f64,
     ) -> Vec<(TopicView, f64)> {
-        let (mut copied, mut hidden) = (BTreeMap::<TopicName, f64>::new(), Vec::new());
+        let mut copied = BTreeMap::<TopicName, f64>::new();
+        let mut hidden = Vec::new();
         for topic in &topics {
             if let TopicSource::Copy { of, .. } = topic.name.source() {
                 let fastest = copied.entry(of).or_default();
@@ -148,8 +149,8 @@ impl Admin {
         else {
             return Ok(());
         };
-        let (target, dead_letter) =
-            (publisher.topic(&target).await?, store.dead_letter(&event, forced));
+        let target = publisher.topic(&target).await?;
+        let dead_letter = store.dead_letter(&event, forced);
         publisher.publish(target, &dead_letter.as_new(), DuplicateCheck::Off).await.map_err(
             |error| match error {
                 PublishError::Unknown => CommandError::Unknown,

@@ -33,7 +33,8 @@ impl Admin {
     /// # Errors
     /// If the credential does not exist, or the node does not reply.
     pub async fn credential(&self, name: &CredentialName) -> Result<CredentialInfo, FindError> {
-        let (wanted, wall_ms) = (name.clone(), self.node.wall_ms());
+        let wanted = name.clone();
+        let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| describe(state, &wanted, wall_ms)).await?;
         found.ok_or_else(|| FindError::NotFound { what: format!("credential {name}") })
     }
@@ -49,7 +50,8 @@ impl Admin {
         lifetime: Option<Duration>,
     ) -> Result<IssuedCredential, FindError> {
         let secret = Secret::generate(name.clone());
-        let (verifier, issued_ms) = (secret.verifier(), self.node.wall_ms());
+        let verifier = secret.verifier();
+        let issued_ms = self.node.wall_ms();
         let expiry = lifetime.map(|lifetime| Expiry::after(issued_ms, millis(lifetime)));
         let credential = Credential { expiry, ..Credential::new(permissions, verifier, issued_ms) };
         self.change_credential(name, CredentialChange::Create(Box::new(credential))).await?;
@@ -94,7 +96,8 @@ impl Admin {
         keep_old: Duration,
     ) -> Result<IssuedCredential, FindError> {
         let secret = Secret::generate(name.clone());
-        let (verifier, wall_ms) = (secret.verifier(), self.node.wall_ms());
+        let verifier = secret.verifier();
+        let wall_ms = self.node.wall_ms();
         let rotate = CredentialChange::Rotate { verifier, wall_ms, keep_old_ms: millis(keep_old) };
         self.change_credential(name, rotate).await?;
         Ok(IssuedCredential { credential: self.credential(name).await?, secret: secret.expose() })

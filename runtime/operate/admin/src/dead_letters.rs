@@ -79,10 +79,11 @@ impl Admin {
             let event = only_event(row.records.clone()).ok_or_else(missing)?;
             let event = NewEvent { payload, ..event.as_new() };
             event.check()?;
-            let (n_bytes_before, records) = (row.n_bytes(), single_event(row.topic, &event));
+            let n_bytes_before = row.n_bytes();
+            let records = single_event(row.topic, &event);
             let row = row.edited(records);
             // The leader would refuse such a command without saying why.
-            if (DEAD_LETTER_BYTES_MAX as u64) < row.n_bytes() {
+            if row.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 {
                 let refused = Refused::DeadLetterTooLarge { n_bytes: row.n_bytes() };
                 return Err(FindError::from(CommandError::from(refused)).into());
             }
@@ -109,7 +110,8 @@ impl Admin {
         reason: &str,
     ) -> Result<DeadLetterInfo, FindError> {
         let view = self.find_group(group).await?;
-        let (id, topic_name) = (view.id, topic.clone());
+        let id = view.id;
+        let topic_name = topic.clone();
         let no_event =
             || FindError::NotFound { what: format!("event {topic}@{position} of group {group}") };
         let topic_id = self.node.read_state(move |state| topic_of(state, id, &topic_name)).await?;

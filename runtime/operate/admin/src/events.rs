@@ -37,15 +37,17 @@ impl Admin {
     ) -> Result<Vec<(Offset, Event)>, ReadError> {
         let view = self.reader.topic(topic).await?;
         if from < view.start {
-            let (from, start) = (from.get(), view.start.get());
+            let from = from.get();
+            let start = view.start.get();
             return Err(ReadError::BelowStart { name: topic.to_string(), from, start });
         }
-        let (mut events, mut n_bytes) = (Vec::new(), 0);
-        if from < view.end && 0 < limit {
+        let mut events = Vec::new();
+        let mut n_bytes = 0;
+        if from < view.end && limit > 0 {
             let add = |StoredEvent { offset, event, .. }| {
                 n_bytes += event.encoded_bytes();
                 events.push((offset, event));
-                (events.len() == limit || PAGE_BYTES_MAX <= n_bytes).then_some(())
+                (events.len() == limit || n_bytes >= PAGE_BYTES_MAX).then_some(())
             };
             self.reader.scan(view.id, from, add).await?;
         }
@@ -63,7 +65,8 @@ impl Admin {
         end: Offset,
         seen_in: Option<String>,
     ) -> Result<(), FindError> {
-        let (view, cluster) = (self.reader.topic(topic).await?, self.node.cluster_id());
+        let view = self.reader.topic(topic).await?;
+        let cluster = self.node.cluster_id();
         let (what, common_end) = match seen_in.filter(|other| *other != cluster) {
             None if end <= view.end => return Ok(()),
             None => (format!("offset {end} of topic {topic}, which ends at {},", view.end), None),
@@ -108,7 +111,8 @@ impl Admin {
     fn scheduled_info(&self, topic: TopicId, event: &Event) -> ScheduledEventInfo {
         let EventInfo { id, kind, key, data, data_base64, headers, .. } =
             EventInfo::new(Offset::ZERO, event);
-        let (topic, deliver_at) = (self.reader.topic_text(topic), time_text(event.time_ms));
+        let topic = self.reader.topic_text(topic);
+        let deliver_at = time_text(event.time_ms);
         ScheduledEventInfo { deliver_at, topic, id, kind, key, data, data_base64, headers }
     }
 }

@@ -125,7 +125,7 @@ impl Admin {
             if bridges.contains_key(&group.name) && !group.subscriptions.is_empty() {
                 let label = bridge_label(&group.name);
                 metrics.bridge_lag.get_or_create(&label).set(gauge(lag));
-                if group.subscriptions.iter().any(|subscription| 0 < subscription.n_failed) {
+                if group.subscriptions.iter().any(|subscription| subscription.n_failed > 0) {
                     metrics.bridges_up.get_or_create(&label).set(0);
                 }
             }

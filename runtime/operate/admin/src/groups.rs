@@ -155,7 +155,8 @@ impl Admin {
         topic: &TopicName,
         dry_run: bool,
     ) -> Result<SubscriptionInfo, FindError> {
-        let (found, topic_id) = (self.find_group(name).await?, self.find_topic(topic).await?.id);
+        let found = self.find_group(name).await?;
+        let topic_id = self.find_topic(topic).await?.id;
         let (group, view) = (found.id, self.view_of(Scope::group(&found.name)).await?);
         let is_in_use =
             !view.members_with(&found, |it| it.topic.includes(topic.as_str())).is_empty();
@@ -244,7 +245,7 @@ impl Admin {
         let StateTotals { n_keys: keys, n_bytes: bytes, n_timers: timers } = group.state?;
         // The leader sees no attempt of an event that an operator gives up.
         let has_failed =
-            0 < group.n_redriven || group.subscriptions.iter().any(|it| 0 < it.n_failed);
+            group.n_redriven > 0 || group.subscriptions.iter().any(|it| it.n_failed > 0);
         let unreadable = match view.delivery(group.name.as_str()).unreadable {
             Some(summary) if has_failed => Some(self.unreadable_info(summary).await),
             _ => None,
@@ -310,20 +311,22 @@ impl Admin {
         info.consecutive_failures = delivery.consecutive_failures;
         info.unavailable = delivery.unavailable.map(|waiting| waiting.error);
         // Without an event to deliver, an automatic pause has no effect.
-        let has_events = 0 < info.lag || 0 < info.redriven;
+        let has_events = info.lag > 0 || info.redriven > 0;
         // A service that has stopped needs a restart first, so its own reason takes precedence.
         let is_stopped = info.state == "stopped";
         if group.is_paused && !is_stopped {
             // The leader may not know when the pause began, because it may have been elected later.
             let pause = operator_pause(&info.name);
-            (info.paused_by, info.reason) = (Some("operator".to_owned()), Some(pause));
+            info.paused_by = Some("operator".to_owned());
+            info.reason = Some(pause);
         } else if delivery.paused_by.is_some() && has_events && !is_stopped {
-            (info.paused_by, info.reason) = (delivery.paused_by, delivery.reason);
+            info.paused_by = delivery.paused_by;
+            info.reason = delivery.reason;
         }
         if info.paused_by.is_some() {
             info.state = "paused".to_owned();
         }
-        if info.paused_by.is_some() || (0 < delivery.consecutive_failures && !is_stopped) {
+        if info.paused_by.is_some() || (delivery.consecutive_failures > 0 && !is_stopped) {
             info.state_since = delivery.since_ms.map(time_text);
         }
     }
@@ -345,7 +348,8 @@ impl Admin {
     /// it cannot be read.
     pub(crate) async fn oldest(&self, group: &GroupView) -> Option<Duration> {
         let now_ms = self.node.wall_ms();
-        let (mut oldest_ms, mut is_settled) = (None, true);
+        let mut oldest_ms = None;
+        let mut is_settled = true;
         for subscription in &group.subscriptions {
             if subscription.lag > 0 {
                 let time_ms = self.first_unsettled_ms(subscription).await;
@@ -363,7 +367,7 @@ impl Admin {
 
     /// Says when a group without members stops keeping its oldest unsettled event, which has this age.
     fn retention_warning(&self, group: &GroupView, oldest: Duration) -> Option<String> {
-        let has_events = group.subscriptions.iter().any(|subscription| 0 < subscription.lag);
+        let has_events = group.subscriptions.iter().any(|subscription| subscription.lag > 0);
         let idle_since_ms = group.idle_since_ms.filter(|_| has_events && group.state.is_none())?;
         let waited_ms = self.node.cluster_ms().saturating_sub(idle_since_ms).min(millis(oldest));
         let since_ms = self.node.wall_ms().saturating_sub(waited_ms);

@@ -119,19 +119,23 @@ pub fn parse(line: &str) -> Option<JournalLine> {
         return Some(JournalLine::Replay { group: words.next()?.to_owned() });
     }
     if verb == "handler" {
-        let (group, topic) = (words.next()?.to_owned(), words.next()?.to_owned());
+        let group = words.next()?.to_owned();
+        let topic = words.next()?.to_owned();
         return Some(JournalLine::Handler {
             group,
             topic,
             kind: words.collect::<Vec<_>>().join(" "),
         });
     }
-    let (at_us, group) = (number(&mut words)?, words.next()?.to_owned());
-    let (worker, topic) = (number(&mut words)?, words.next()?.to_owned());
+    let at_us = number(&mut words)?;
+    let group = words.next()?.to_owned();
+    let worker = number(&mut words)?;
+    let topic = words.next()?.to_owned();
     let offset = number(&mut words)?;
     let step = match (verb, words.next()?) {
         ("start", id) => {
-            let (id, attempt) = (id.to_owned(), number(&mut words)?);
+            let id = id.to_owned();
+            let attempt = number(&mut words)?;
             HandlerStep::Start { id, attempt, fence: number(&mut words)? }
         }
         ("end", "done") => HandlerStep::Done,
@@ -207,7 +211,8 @@ fn entry(
     step: HandlerStep,
 ) -> JournalEntry {
     let (_, offset) = place_of(delivery);
-    let (group, topic) = (group.to_owned(), topic.to_owned());
+    let group = group.to_owned();
+    let topic = topic.to_owned();
     JournalEntry { at_us: now_us(), group, worker, topic, offset, step }
 }
 
@@ -231,7 +236,9 @@ pub struct RunningHandler {
 
 impl RunningHandler {
     pub fn start(journal: &Arc<HandlerJournal>, place: Place<'_>, delivery: &Delivery) -> Self {
-        let (id, attempt, fence) = (id_word(delivery), delivery.attempt, delivery.fence());
+        let id = id_word(delivery);
+        let attempt = delivery.attempt;
+        let fence = delivery.fence();
         let entry = entry(place, delivery, HandlerStep::Start { id, attempt, fence });
         journal.write(&entry);
         let entry = JournalEntry { step: HandlerStep::Again, ..entry };
@@ -266,7 +273,7 @@ pub struct RunningBatch {
 
 impl RunningBatch {
     pub const fn new(n_events: usize) -> Self {
-        Self { handlers: BTreeMap::new(), has_several: 1 < n_events }
+        Self { handlers: BTreeMap::new(), has_several: n_events > 1 }
     }
 
     pub fn add(&mut self, delivery: &Delivery, mut handler: RunningHandler) {
@@ -306,7 +313,8 @@ mod tests {
         let start = HandlerStep::Start { id: "v7".to_owned(), attempt: 2, fence: 4 };
         let ends = [HandlerStep::Done, HandlerStep::Again, HandlerStep::Dead, HandlerStep::Void];
         for step in [start, HandlerStep::Ignored { id: "v7".to_owned() }].into_iter().chain(ends) {
-            let (group, topic) = ("mail".to_owned(), "users".to_owned());
+            let group = "mail".to_owned();
+            let topic = "users".to_owned();
             let entry = JournalEntry { at_us: 1, group, worker: 2, topic, offset: 3, step };
             assert_eq!(parse(&entry.to_string()), Some(JournalLine::Entry(entry)));
         }

@@ -92,7 +92,7 @@ impl History {
         // Half a step early, because timers are never exact.
         if is_due(&self.hour, SAMPLE_INTERVAL - RATE_STEP) {
             self.hour.push_back(Arc::clone(sample));
-            if SAMPLES_MAX < self.hour.len() {
+            if self.hour.len() > SAMPLES_MAX {
                 self.hour.pop_front();
             }
         }

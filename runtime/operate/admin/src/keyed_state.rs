@@ -48,7 +48,8 @@ impl Admin {
         key: &str,
         after: Option<(TopicName, Offset)>,
     ) -> Result<KeyStateInfo, StateError> {
-        let (bytes, group) = (checked_key(key)?, self.find_owner(name, key).await?);
+        let bytes = checked_key(key)?;
+        let group = self.find_owner(name, key).await?;
         if let Some(event) = after {
             self.wait_until_settled(&group, event).await?;
         }
@@ -126,7 +127,7 @@ impl Admin {
         (state, version): (&str, Option<u32>),
     ) -> Result<StateEditInfo, StateError> {
         let bytes = checked_key(key)?;
-        if STATE_BYTES_MAX < state.len() {
+        if state.len() > STATE_BYTES_MAX {
             return Err(StateError::TooLarge { n_bytes: state.len() });
         }
         json::check(state).map_err(|error| StateError::BadJson { reason: error.to_string() })?;
@@ -157,7 +158,8 @@ impl Admin {
     /// The stateful group, unless another cell has its state of this key.
     async fn find_owner(&self, name: &GroupName, key: &str) -> Result<GroupView, StateError> {
         let group = self.find_stateful(name).await?;
-        let (id, key) = (group.id, key.to_owned());
+        let id = group.id;
+        let key = key.to_owned();
         let checked = self.node.read_state(move |state| state.check_key(id, key.as_bytes()));
         checked.await.map_err(FindError::from)??;
         Ok(group)
@@ -173,7 +175,9 @@ impl Admin {
         group: &GroupView,
         (topic, offset): (TopicName, Offset),
     ) -> Result<(), StateError> {
-        let (id, name, read) = (group.id, &group.name, topic.clone());
+        let id = group.id;
+        let name = &group.name;
+        let read = topic.clone();
         let event = format!("{topic}@{}", offset.get());
         let exists = self.node.read_state(move |state: &StateMachine| {
             let topic = state.topic_id(&read);

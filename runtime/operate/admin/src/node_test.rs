@@ -317,9 +317,10 @@ async fn a_failing_task_is_named_until_it_recovers() {
         Arc::new(move |_| {
             let has_port = has_port.load(Ordering::Relaxed);
             Box::pin(async move {
-                match has_port {
-                    true => std::future::pending().await,
-                    false => Err("the port is in use".to_owned()),
+                if has_port {
+                    std::future::pending().await
+                } else {
+                    Err("the port is in use".to_owned())
                 }
             })
         })

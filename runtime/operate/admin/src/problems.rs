@@ -115,7 +115,7 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
     let mut problems = Vec::new();
     let majority = Majority::of(nodes);
     let (up, down): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.state == "up");
-    if majority.n_up < majority.n_needed && 0 < majority.n_voters {
+    if majority.n_up < majority.n_needed && majority.n_voters > 0 {
         let voters: Vec<_> = down.iter().copied().filter(|node| node.member == "voter").collect();
         problems.push(ProblemInfo {
             detail: format!(
@@ -137,9 +137,10 @@ fn of_nodes(nodes: &[NodeInfo]) -> Vec<ProblemInfo> {
         });
     }
     if let Some(node) = up.first().filter(|_| up.iter().all(|node| node.drain.is_some())) {
-        let how = match node.can_revive {
-            true => format!(": `tidings kill {0}`, then `tidings revive {0}`", node.name),
-            false => String::new(),
+        let how = if node.can_revive {
+            format!(": `tidings kill {0}`, then `tidings revive {0}`", node.name)
+        } else {
+            String::new()
         };
         problems.push(ProblemInfo {
             detail: format!("All running nodes are drained. They work again after a restart{how}."),
@@ -163,7 +164,8 @@ struct Majority {
 impl Majority {
     fn of(nodes: &[NodeInfo]) -> Self {
         let voters = || nodes.iter().filter(|node| node.member == "voter");
-        let (n_up, n_voters) = (voters().filter(|it| it.state == "up").count(), voters().count());
+        let n_up = voters().filter(|it| it.state == "up").count();
+        let n_voters = voters().count();
         Self { n_up, n_voters, n_needed: n_voters / 2 + 1 }
     }
 }
@@ -225,7 +227,8 @@ fn start_command(nodes: &[&NodeInfo]) -> String {
 fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
     let sum = |count: fn(&GroupInfo) -> u64| groups.iter().map(|group| count(group)).sum::<u64>();
     let lag = sum(|group| group.lag);
-    let (mut problems, unknown) = (Vec::<ProblemInfo>::new(), BacklogInfo::default());
+    let mut problems = Vec::<ProblemInfo>::new();
+    let unknown = BacklogInfo::default();
     for group in groups {
         let backlog = group.backlog.as_ref().unwrap_or(&unknown);
         for problem in (GroupProblems { group, backlog, lag }).all() {
@@ -236,9 +239,10 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         }
     }
     let is_handled = problems.iter().all(|problem| problem.severity < 3);
-    let (n_paused, n_retrying) = (sum(|it| it.paused_events), sum(|it| it.retrying));
+    let n_paused = sum(|it| it.paused_events);
+    let n_retrying = sum(|it| it.retrying);
     let group = groups.iter().max_by_key(|group| group.retrying);
-    let Some(group) = group.filter(|group| 0 < group.retrying && is_handled) else {
+    let Some(group) = group.filter(|group| group.retrying > 0 && is_handled) else {
         return problems;
     };
     let base = ProblemInfo {
@@ -248,7 +252,7 @@ fn of_service(service: &str, groups: &[&GroupInfo]) -> Vec<ProblemInfo> {
         command: format!("tidings group retrying {}", group.name),
         ..ProblemInfo::default()
     };
-    if 0 < n_paused {
+    if n_paused > 0 {
         problems.push(ProblemInfo {
             severity: 2,
             kind: PAUSED_KEYS.to_owned(),
@@ -311,7 +315,7 @@ fn explain_paused_bridge(problem: &mut ProblemInfo, groups: &[GroupInfo], bridge
         ),
     };
     problem.command = format!("tidings bridge resume {}", bridge.name);
-    if 0 < group.retrying {
+    if group.retrying > 0 {
         problem.severity = 3;
         problem.error.clone_from(&bridge.last_error);
     }
@@ -352,9 +356,10 @@ pub(crate) fn unread_sources(
 fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
     let BridgeInfo { name, direction, refused, warnings, recent_loss, .. } = bridge;
     let group = bridge_group(name);
-    let (one, many, origin) = match is_outbox(bridge) {
-        true => ("row", "rows", "database"),
-        false => ("message", "messages", "broker"),
+    let (one, many, origin) = if is_outbox(bridge) {
+        ("row", "rows", "database")
+    } else {
+        ("message", "messages", "broker")
     };
     let note = |kind, title: String, detail: &str| ProblemInfo {
         detail: detail.to_owned(),
@@ -371,12 +376,13 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
         notes.push(ProblemInfo { severity: 3, ..note(EVENTS_LOST, title, loss) });
     }
     // The events that a bridge could not write are dead letters.
-    if direction == "in" && 0 < *refused {
+    if direction == "in" && *refused > 0 {
         let title = format!("{group} has refused {}", count(*refused, one, many));
         // Only the bridges that serve topics at a broker have dots in their names.
-        let place = match name.contains('.') {
-            true => "among the dead letters at the broker".to_owned(),
-            false => format!("in the topic {group}.refused"),
+        let place = if name.contains('.') {
+            "among the dead letters at the broker".to_owned()
+        } else {
+            format!("in the topic {group}.refused")
         };
         let detail = format!("Each {one} that cannot become an event is {place}, with the reason.");
         // The service that has committed a row counts on its event. The problem ends when the row is dealt with.
@@ -388,7 +394,7 @@ fn notes_on_bridge(bridge: &BridgeInfo) -> Vec<ProblemInfo> {
 
 fn dead_letters(groups: &[GroupInfo]) -> Option<ProblemInfo> {
     let n_dead: u64 = groups.iter().map(|group| group.dead_letters).sum();
-    (0 < n_dead).then(|| ProblemInfo {
+    (n_dead > 0).then(|| ProblemInfo {
         detail: "Each is stored with its payload and its error. Open one to see its remedy."
             .to_owned(),
         command: "tidings dead ls".to_owned(),

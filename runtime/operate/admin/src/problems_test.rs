@@ -42,15 +42,19 @@ fn titles(nodes: &[NodeInfo], groups: &[GroupInfo]) -> Vec<(u8, String)> {
 }
 
 fn open_breaker() -> BacklogInfo {
-    let (kind, last_error) = ("a.v1".to_owned(), "no such host".to_owned());
+    let kind = "a.v1".to_owned();
+    let last_error = "no such host".to_owned();
     let breaker = CircuitBreakerInfo { kind, last_error, since: String::new() };
     BacklogInfo { circuit_breakers: vec![breaker], ..BacklogInfo::default() }
 }
 
 /// 600 events of one key that wait beside idle workers.
 fn waiting_for(reason: WaitReason) -> BacklogInfo {
-    let (waits_for, events) = (WaitInfo::new(reason, Some("a'.v1")), 600);
-    let (key, topic, tenant) = ("acme:\u{1b}".to_owned(), "users".to_owned(), "acme".to_owned());
+    let waits_for = WaitInfo::new(reason, Some("a'.v1"));
+    let events = 600;
+    let key = "acme:\u{1b}".to_owned();
+    let topic = "users".to_owned();
+    let tenant = "acme".to_owned();
     BacklogInfo {
         events,
         events_max: 10_000,
@@ -160,7 +164,8 @@ fn lag_is_explained_by_its_bottleneck() {
         (BacklogInfo { is_full: true, ..waiting_for(Retry) }, "backlog_full", "acme"),
     ];
     for (backlog, kind, words) in cases {
-        let (backlog, oldest_unsettled_ms) = (Some(backlog), 60_000);
+        let backlog = Some(backlog);
+        let oldest_unsettled_ms = 60_000;
         let mail = GroupInfo { lag: 600, oldest_unsettled_ms, backlog, ..group("mail") };
         let mail = GroupInfo { dead_letter_bytes_max: 4 << 30, ..mail };
         let found = problems(&nodes(ALL_UP), &[], &[mail], &[]);
@@ -210,7 +215,8 @@ fn an_unreachable_broker_is_a_problem() {
         ..BridgeInfo::default()
     };
     // That events wait is no second problem.
-    let (lag, oldest_unsettled_ms) = (5_000, 60_000);
+    let lag = 5_000;
+    let oldest_unsettled_ms = 60_000;
     let name = "bridge.orders".to_owned();
     let group = GroupInfo { service: name.clone(), lag, oldest_unsettled_ms, ..group(&name) };
     let bridges = [bridge("running"), bridge("failing")];
@@ -242,9 +248,11 @@ fn the_worst_problem_comes_first() {
 #[test]
 fn instances_with_the_same_cause_share_one_problem() {
     let instance = |id: &str, state, service_state: &str, reason: Option<&str>| {
-        let (group, reason) = ("mail".to_owned(), reason.map(str::to_owned));
+        let group = "mail".to_owned();
+        let reason = reason.map(str::to_owned);
         let services = vec![InstanceServiceInfo { group, state: service_state.to_owned(), reason }];
-        let (id, credential) = (id.to_owned(), "mailer".to_owned());
+        let id = id.to_owned();
+        let credential = "mailer".to_owned();
         InstanceInfo { id, credential, state, services, ..InstanceInfo::default() }
     };
     let titles = |nodes: &[NodeInfo], instances: &[InstanceInfo], group: GroupInfo| {
@@ -264,7 +272,9 @@ fn instances_with_the_same_cause_share_one_problem() {
         ["i1", "i2"].map(|id| instance(id, InstanceState::Starting, "starting", Some("no")));
     assert_eq!(titles(&nodes, &refused, group("mail")), ["3 mail cannot start on i1, i2"]);
 
-    let (node, state, version) = ("i1".to_owned(), "stopped".to_owned(), Some(String::new()));
+    let node = "i1".to_owned();
+    let state = "stopped".to_owned();
+    let version = Some(String::new());
     let place =
         NodeWorkersInfo { node, state: state.clone(), version, ..NodeWorkersInfo::default() };
     let mail = GroupInfo { state, workers_by_node: vec![place], ..group("mail") };

@@ -154,7 +154,8 @@ impl Recorder {
         outcomes: &[Outcome],
         clock: &dyn Clock,
     ) {
-        let (at_ms, now) = (clock.wall_ms(), clock.now());
+        let at_ms = clock.wall_ms();
+        let now = clock.now();
         let mut deliveries = lock(&self.deliveries);
         let GroupRecord { attempts: summary, waiting, cycles, .. } = deliveries.of(group);
         cycles.record(outcomes, now);

@@ -64,7 +64,8 @@ impl Admin {
     /// # Errors
     /// If the schedule does not exist, or the node does not reply.
     pub async fn schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        let (wanted, wall_ms) = (name.clone(), self.node.wall_ms());
+        let wanted = name.clone();
+        let wall_ms = self.node.wall_ms();
         let found = self.node.read_state(move |state| {
             Some(FoundSchedule::new(state, state.cron_schedules().get_key_value(&wanted)?, wall_ms))
         });
@@ -99,10 +100,11 @@ impl Admin {
     /// # Errors
     /// If the schedule does not exist, a running service declares it, or the command fails.
     pub async fn remove_schedule(&self, name: &ScheduleName) -> Result<ScheduleInfo, FindError> {
-        let (info, name) = (self.schedule(name).await?, name.clone());
+        let info = self.schedule(name).await?;
+        let name = name.clone();
         if let Some(group) = info.group.as_ref().and_then(|group| GroupName::new(group).ok()) {
-            let (found, ticks) =
-                (self.find_group(&group).await?, EventFilter::of_ticks(&info.kind));
+            let found = self.find_group(&group).await?;
+            let ticks = EventFilter::of_ticks(&info.kind);
             let view = self.view_of(Scope::group(&found.name)).await?;
             if !view.members_with(&found, |it| *it == ticks).is_empty() {
                 return Err(CommandError::Refused(
@@ -118,7 +120,8 @@ impl Admin {
     fn schedule_info(&self, found: FoundSchedule, n_later: usize) -> ScheduleInfo {
         let FoundSchedule { name, schedule, group, is_pending, is_late } = found;
         let Definition { timing, topic, event, .. } = schedule.definition;
-        let (cron, wall_ms) = (Cron::parse(&timing).ok(), self.node.wall_ms());
+        let cron = Cron::parse(&timing).ok();
+        let wall_ms = self.node.wall_ms();
         let text =
             |ms| cron.as_ref().and_then(|it| it.local_text(ms)).unwrap_or_else(|| time_text(ms));
         let times =

@@ -116,7 +116,8 @@ fn types_of(state: &StateMachine, topic: &str) -> Option<(String, TopicTypes)> {
 }
 
 fn type_info(event_type: &str, types: &TopicTypes, readers: &[&TopicReader]) -> TopicTypeInfo {
-    let (enforced, mut owners) = (types.enforced(event_type), BTreeSet::new());
+    let enforced = types.enforced(event_type);
+    let mut owners = BTreeSet::new();
     let schemas = types.schemas.iter().filter(|it| it.event_type == event_type).map(|registered| {
         let schema: Value = serde_json::from_str(&registered.json).unwrap_or_default();
         SchemaInfo {

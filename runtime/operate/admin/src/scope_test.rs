@@ -17,7 +17,8 @@ const TOPICS: [&str; 2] = ["users", "users.unrelated"];
 
 /// Three nodes, each of which runs two services and publishes to their topics. One group has waiting events.
 async fn start_cluster() -> Vec<TestNode> {
-    let (network, topics) = (TestNetwork::new(3), TOPICS.map(|it| TopicName::new(it).unwrap()));
+    let network = TestNetwork::new(3);
+    let topics = TOPICS.map(|it| TopicName::new(it).unwrap());
     let start = |node| {
         let group = GroupName::new("readers.unrelated").unwrap();
         let unrelated =

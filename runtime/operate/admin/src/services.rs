@@ -45,7 +45,8 @@ impl Admin {
 
     /// The service of a group in each linked instance, as far as their reports describe it.
     async fn services_of_instances(&self, name: &GroupName) -> Result<Vec<ServiceInfo>, CallError> {
-        let (view, wall_ms) = (self.view_of(Scope::group(name)).await?, self.node.wall_ms());
+        let view = self.view_of(Scope::group(name)).await?;
+        let wall_ms = self.node.wall_ms();
         let is_named = |group: &str| [group, service_of(group).0].contains(&name.as_str());
         let linked = view.instances.iter().filter(|it| it.info.state != InstanceState::Lost);
         let services = linked.filter_map(|InstanceView { info, services, .. }| {

@@ -93,7 +93,8 @@ impl Admin {
         let OverviewInfo { problems, nodes, instances, cell, .. } = self.overview().await?;
         let NodeReport { identity, data_dir, uptime, log, .. } = self.reports.node();
         let query = move |replica: &Replica| {
-            let (status, state) = (replica.status(), replica.state());
+            let status = replica.status();
+            let state = replica.state();
             StatusInfo {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 node: identity.node.to_string(),
@@ -136,7 +137,8 @@ impl Admin {
         let view = self.cluster_view().await?;
         let (topics, groups) = self.sample(&view).await?;
         let topics = self.topic_infos(topics, &groups, &view);
-        let (nodes, groups) = (view.nodes(), self.group_infos(groups, &view).await?);
+        let nodes = view.nodes();
+        let groups = self.group_infos(groups, &view).await?;
         let bridges = merge_bridges(view.bridges(), &groups);
         let instances = view.instances();
         let found = problems(&nodes, &instances, &groups, &bridges);
@@ -185,7 +187,8 @@ impl Admin {
         &self,
         groups: &[GroupInfo],
     ) -> Result<Vec<ProblemInfo>, CallError> {
-        let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
+        let cluster = self.reports.retention();
+        let now_ms = self.node.cluster_ms();
         let held = self.node.read_state(move |state| state.held_back(&cluster, now_ms)).await?;
         let group = |name: &str| groups.iter().find(|group| group.name == name);
         let held = held.iter().filter_map(|held| {
@@ -201,7 +204,8 @@ impl Admin {
     }
 
     async fn duplicate_window_problems(&self) -> Result<Vec<ProblemInfo>, CallError> {
-        let (now_ms, wall_ms) = (self.node.cluster_ms(), self.node.wall_ms());
+        let now_ms = self.node.cluster_ms();
+        let wall_ms = self.node.wall_ms();
         let query = move |state: &StateMachine| {
             let replies = state.shortened_reply_windows(now_ms).into_iter().min_by_key(|it| it.1);
             (
@@ -241,7 +245,8 @@ impl Admin {
         let others: BTreeMap<_, Vec<IncidentInfo>> =
             self.control.ask_admins(&Question::Incidents, VIEW_TIMEOUT).await;
         let changes = self.recent_changes().await.unwrap_or_default();
-        let (losses, node) = (self.losses().await.unwrap_or_default(), self.node.id().to_string());
+        let losses = self.losses().await.unwrap_or_default();
+        let node = self.node.id().to_string();
         let losses = losses.iter().map(|record| loss_incident(record, &node));
         let noticed = others.into_values().flatten().chain(self.own_incidents());
         merge_incidents(noticed.chain(losses).chain(changes).collect())

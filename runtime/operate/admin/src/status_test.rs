@@ -86,7 +86,8 @@ impl Cluster {
     }
 
     async fn start_node(&mut self, node: u32, disk: Arc<MemoryDisk>) {
-        let (id, network) = (NodeId::new(node), Some(self.network.clone()));
+        let id = NodeId::new(node);
+        let network = Some(self.network.clone());
         let options = TestOptions { node: id, network, disk, ..TestOptions::default() };
         self.nodes.insert(node, TestNode::start(options).await);
     }
@@ -152,7 +153,7 @@ impl Cluster {
     async fn problem(&self, asked: u32, kind: &str, node: u32) -> ProblemInfo {
         let name = format!("n{node}");
         let line = format!("kind=\"{kind}\" subject=\"{name}\"");
-        until(&format!("a log line with {line}"), async || (0 < n_logged(&line)).then_some(()))
+        until(&format!("a log line with {line}"), async || (n_logged(&line) > 0).then_some(()))
             .await;
         let is_it = |it: &ProblemInfo| it.kind == kind && it.node.as_ref() == Some(&name);
         let problem =
@@ -184,7 +185,8 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn a_loss_is_a_problem_and_an_incident_on_every_node_after_a_restart() {
     let mut cluster = Cluster::start().await;
-    let (name, types) = (GroupName::new("nightly").unwrap(), DeclaredTypes::default());
+    let name = GroupName::new("nightly").unwrap();
+    let types = DeclaredTypes::default();
     let create =
         Command::CreateGroup { name, topics: vec![topic()], start: GroupStart::Earliest, types };
     cluster.handle(1).run(create).await.unwrap();

@@ -63,14 +63,18 @@ impl Admin {
     ) -> Result<TopicChangeInfo, FindError> {
         Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
         let found = self.find_topic(name).await?;
-        let (topic, info) = (found.id, self.describe_topic(found).await?);
+        let topic = found.id;
+        let info = self.describe_topic(found).await?;
         let mut retention = self.reader.topic(name).await?.retention;
         change(&mut retention);
-        let (cluster, now_ms) = (self.reports.retention(), self.node.cluster_ms());
-        let query = move |state: &StateMachine| match retention.drops && state.is_timer_topic(topic)
-        {
-            true => Err(CommandError::Refused(Refused::DropsTimers)),
-            false => Ok(state.expired_with((topic, retention), &cluster, now_ms)),
+        let cluster = self.reports.retention();
+        let now_ms = self.node.cluster_ms();
+        let query = move |state: &StateMachine| {
+            if retention.drops && state.is_timer_topic(topic) {
+                Err(CommandError::Refused(Refused::DropsTimers))
+            } else {
+                Ok(state.expired_with((topic, retention), &cluster, now_ms))
+            }
         };
         let expired = self.node.read_state(query).await??;
         if !dry_run {
@@ -99,7 +103,8 @@ impl Admin {
     ) -> Result<TopicInfo, FindError> {
         Forbidden::check_changeable(name).map_err(|it| CommandError::Refused(it.into()))?;
         let found = self.find_topic(name).await?;
-        let (topic, info) = (found.id, self.describe_topic(found).await?);
+        let topic = found.id;
+        let info = self.describe_topic(found).await?;
         if !dry_run {
             self.node.run(Command::RemoveTopic { topic }).await?;
         } else if let Some(group) =
@@ -121,7 +126,8 @@ impl Admin {
     }
 
     async fn describe_topic(&self, topic: TopicView) -> Result<TopicInfo, FindError> {
-        let (name, what) = (topic.name.clone(), format!("topic {}", topic.name));
+        let name = topic.name.clone();
+        let what = format!("topic {}", topic.name);
         let query = move |state: &StateMachine| {
             let readers = state.readers_by_name(name.as_str()).into_iter();
             readers.filter_map(|group| Some(state.group_topics(group)?.0.clone())).collect()
@@ -149,7 +155,8 @@ impl Admin {
                 }
             }
         }
-        let (now, cluster) = (self.node.now(), self.reports.retention());
+        let now = self.node.now();
+        let cluster = self.reports.retention();
         let history = lock(&self.history);
         let published = |topic: &TopicView| history.published(now, topic.id, topic.end.get());
         let info = |(topic, published_per_second): (TopicView, f64)| TopicInfo {

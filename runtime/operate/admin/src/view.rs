@@ -213,7 +213,8 @@ impl ClusterView {
 
     /// Which running nodes and instances handle an event type of a group, and which ignore it.
     pub(crate) fn event_type(&self, group: &str, filter: &EventFilter) -> EventTypeInfo {
-        let (topic, kind) = (filter.topic.to_string(), filter.kind().to_owned());
+        let topic = filter.topic.to_string();
+        let kind = filter.kind().to_owned();
         let mut info = EventTypeInfo { topic, kind, ..EventTypeInfo::default() };
         let running = self.places(group).filter(|it| it.absence.is_none() && !it.is_draining);
         for Place { name, service, .. } in running {

@@ -74,8 +74,10 @@ impl fmt::Debug for Api {
 
 impl Api {
     pub(crate) fn new(admin: Arc<Admin>) -> Self {
-        let (publisher, live) = (admin.node().publisher(), Live::new(Arc::clone(&admin)));
-        let (budget, leases) = (BodyBudget::default(), Leases::new(admin.node().clone()));
+        let publisher = admin.node().publisher();
+        let live = Live::new(Arc::clone(&admin));
+        let budget = BodyBudget::default();
+        let leases = Leases::new(admin.node().clone());
         Self { shared: Arc::new(Shared { admin, publisher, budget, live, leases }) }
     }
 

@@ -107,11 +107,13 @@ pub(crate) async fn recorded<F: Future<Output = Response>>(
     request: Request,
     answer: impl FnOnce(Request) -> F,
 ) -> Result<Response, Problem> {
-    let (node, (head, body)) = (api.handle(), request.into_parts());
+    let node = api.handle();
+    let (head, body) = request.into_parts();
     let in_query: BTreeMap<String, String> = query(&head.uri)?;
     let in_query = in_query.into_iter().filter(|(name, _)| is_recorded(name));
     let mut arguments: Arguments = in_query.map(|(name, text)| (name, text.into())).collect();
-    let (caller, identity) = (Caller::of(&head.extensions), Identity::of(&head.extensions));
+    let caller = Caller::of(&head.extensions);
+    let identity = Identity::of(&head.extensions);
     // Every body is read here, so that a client cannot delay its change beyond the last check of its credential.
     let bytes_max = if route == Route::EditDeadLetter { BODY_BYTES_MAX } else { COMMAND_BYTES_MAX };
     let body = api.read_body(&caller, body, bytes_max).await?;
@@ -207,7 +209,8 @@ fn describe(
     request: &Request,
     mut arguments: Arguments,
 ) -> AuditRecord {
-    let (identity, now_ms) = (Identity::of(request.extensions()), node.wall_ms());
+    let identity = Identity::of(request.extensions());
+    let now_ms = node.wall_ms();
     let segments = route.pattern().split('/').zip(request.uri().path().split('/'));
     // The id of an event often has its key in it.
     let names = segments.filter(|(own, _)| own.starts_with('{') && *own != "{id}").map(|it| it.1);
@@ -236,7 +239,7 @@ fn cut(arguments: &mut Arguments) {
     let mut all_bytes = 0;
     for (n_bytes, value) in values {
         all_bytes += n_bytes;
-        if ARGUMENTS_BYTES_MAX < all_bytes || ARGUMENT_DEPTH_MAX < depth(value) {
+        if all_bytes > ARGUMENTS_BYTES_MAX || depth(value) > ARGUMENT_DEPTH_MAX {
             *value = format!("({n_bytes} bytes)").into();
         }
     }

@@ -178,17 +178,20 @@ impl Caller {
     /// Checks the secret and the action against the state that this node has applied.
     pub(crate) async fn check(&self, node: &NodeHandle, action: Action) -> Result<(), Problem> {
         let Self::Service(secret) = self else { return Ok(()) };
-        let (name, read_group) = (secret.name().clone(), action.consumed_group().cloned());
+        let name = secret.name().clone();
+        let read_group = action.consumed_group().cloned();
         let found = node.read_state(move |state| {
             let group = read_group.and_then(|group| state.group_topics(state.group(&group)?.id));
             let topics = group.into_iter().flat_map(|(_, topics)| topics);
             let topics: Vec<_> = topics.filter_map(|it| state.topic_name(it).cloned()).collect();
             Some((state.credential(&name)?.clone(), topics))
         });
-        let (found, wall_ms) = (found.await?, node.wall_ms());
+        let found = found.await?;
+        let wall_ms = node.wall_ms();
         let valid = found.filter(|(it, _)| it.verifiers(wall_ms).any(|key| secret.matches(&key)));
         let (valid, read_topics) = valid.ok_or_else(|| invalid_secret(node, secret))?;
-        let (permissions, credential) = (valid.permissions, secret.name().clone());
+        let permissions = valid.permissions;
+        let credential = secret.name().clone();
         let forbidden = match action {
             Action::Publish(topic) if topic.is_internal() => {
                 Some(Forbidden::InternalTopic { topic })
@@ -201,9 +204,12 @@ impl Caller {
             Action::Consume(group, topics) => {
                 let mut topics = topics.into_iter().chain(read_topics);
                 let topic = topics.find(|topic| !permissions.may_consume(&group, topic));
-                topic.map(|topic| match topic.is_internal() {
-                    true => Forbidden::InternalTopic { topic },
-                    false => Forbidden::Consume { credential, group: group.to_string(), topic },
+                topic.map(|topic| {
+                    if topic.is_internal() {
+                        Forbidden::InternalTopic { topic }
+                    } else {
+                        Forbidden::Consume { credential, group: group.to_string(), topic }
+                    }
                 })
             }
         };

@@ -44,7 +44,8 @@ pub(crate) fn changes(older: &str, newer: &str) -> String {
 fn changed_rows<'a>(older: &[&RawValue], newer: Vec<&'a RawValue>) -> Vec<Item<'a>> {
     let indexes: HashMap<&str, usize> = older.iter().map(|row| row.get()).zip(0..).collect();
     // Lists keep their order, so a changed row most likely follows the same row as before.
-    let (mut items, mut next) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut next = 0;
     for row in newer {
         let same = indexes.get(row.get()).copied();
         match (same, items.last_mut()) {
@@ -62,7 +63,8 @@ fn changed_rows<'a>(older: &[&RawValue], newer: Vec<&'a RawValue>) -> Vec<Item<'
 
 /// `None` unless both rows have the same fields.
 fn changed_fields<'a>(older: &RawValue, newer: &'a RawValue) -> Option<Fields<'a>> {
-    let (older, newer): (Fields<'_>, Fields<'a>) = (parse(older.get())?, parse(newer.get())?);
+    let older: Fields<'_> = parse(older.get())?;
+    let newer: Fields<'a> = parse(newer.get())?;
     if !older.keys().eq(newer.keys()) {
         return None;
     }
@@ -94,7 +96,8 @@ mod tests {
 
     #[test]
     fn unchanged_rows_and_fields_take_no_space() {
-        let (older, mut newer) = (topics(5_000), topics(5_000));
+        let older = topics(5_000);
+        let mut newer = topics(5_000);
         newer[7]["end"] = 17.into();
         assert_eq!(between(&older, &newer), json!([[0, 7], [7, {"end": 17}], [8, 5_000]]));
     }

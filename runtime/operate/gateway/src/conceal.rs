@@ -226,7 +226,9 @@ impl Conceal for RetryingList {
 impl Conceal for ScheduledList {
     fn conceal(&mut self, from: &Identity) {
         for event in self.events.iter_mut().filter(|it| !from.can_read_topic(&it.topic)) {
-            (event.data, event.data_base64, event.headers) = (hidden_data(), None, Vec::new());
+            event.data = hidden_data();
+            event.data_base64 = None;
+            event.headers = Vec::new();
         }
     }
 }
@@ -244,7 +246,9 @@ fn hide<'a>(texts: impl IntoIterator<Item = &'a mut String>) {
 }
 
 fn hide_event(event: &mut EventInfo) {
-    (event.data, event.data_base64, event.headers) = (hidden_data(), None, Vec::new());
+    event.data = hidden_data();
+    event.data_base64 = None;
+    event.headers = Vec::new();
 }
 
 fn hidden_data() -> Option<Box<RawValue>> {

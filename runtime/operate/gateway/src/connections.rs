@@ -90,13 +90,14 @@ impl Connections {
 
     fn new(n_max: usize) -> Self {
         let n_permits_max = n_max - (n_max / GUEST_SHARE).clamp(1, GUESTS_KEPT_MAX);
-        let (table, has_closed) = (Mutex::default(), Notify::new());
+        let table = Mutex::default();
+        let has_closed = Notify::new();
         Self { shared: Arc::new(Shared { n_max, n_permits_max, table, has_closed }) }
     }
 
     /// Waits until there may be another connection. Clients wait in the kernel's accept queue meanwhile.
     pub(crate) async fn wait_for_room(&self) {
-        while self.shared.n_max <= self.n_open() {
+        while self.n_open() >= self.shared.n_max {
             Resource::HttpConnections.note_shortage();
             self.evict_guest().await;
         }
@@ -117,7 +118,8 @@ impl Connections {
         table.next_id += 1;
         let state =
             State { has_permit: false, idle_since: Some(Instant::now()), is_evicted: false };
-        let (id, state) = (table.next_id, Mutex::new(state));
+        let id = table.next_id;
+        let state = Mutex::new(state);
         let client = Arc::new(Client { id, address, state, must_close: Notify::new() });
         table.guests.insert(id, Arc::clone(&client));
         Connection {
@@ -222,13 +224,14 @@ impl Connection {
     }
 
     fn take_permit(&self) -> bool {
-        let (address, n_max) = (self.client.address, self.shared.n_permits_max);
+        let address = self.client.address;
+        let n_max = self.shared.n_permits_max;
         let (n_spares, reserve_size) = HTTP.level();
         let mut table = lock(&self.shared.table);
         // Loopback has no share of its own, because a proxy there serves many clients.
         let n_of_address = table.by_address.get(&address).map_or(0, BTreeSet::len);
         let has_share = !address.is_loopback() && (n_max / ADDRESS_SHARE).max(1) <= n_of_address;
-        let is_full = has_share || n_max <= table.permitted.len();
+        let is_full = has_share || table.permitted.len() >= n_max;
         // Without free descriptors, half of the reserve remains for guests.
         let lacks_descriptors = n_spares + table.guests.len() <= reserve_size / 2;
         if is_full {
@@ -326,8 +329,9 @@ mod tests {
         let [noise, quiet] =
             ["noise", "quiet"].map(|it| Secret::generate(CredentialName::new(it).unwrap()));
         for proxy in [NEAR, FAR] {
-            let (connections, shares, mut open) =
-                (Connections::new(16), Shares::default(), Vec::new());
+            let connections = Connections::new(16);
+            let shares = Shares::default();
+            let mut open = Vec::new();
             let mut accepted = Vec::new();
             for secret in [&noise; 14].into_iter().chain([&quiet]) {
                 let connection = busy(&connections, proxy, 1).await.remove(0);
@@ -358,11 +362,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_guest_makes_room_after_its_time() {
-        let (connections, began) = (Connections::new(4), Instant::now());
+        let connections = Connections::new(4);
+        let began = Instant::now();
         let permitted = busy(&connections, NEAR, 2).await;
-        let (older, newer) = (connections.add(NEAR.into()), connections.add(NEAR.into()));
+        let older = connections.add(NEAR.into());
+        let newer = connections.add(NEAR.into());
         tokio::join!(connections.wait_for_room(), async move { older.evicted().await });
-        assert!(GUEST_GRACE <= began.elapsed());
+        assert!(began.elapsed() >= GUEST_GRACE);
         assert!(!is_evicted(&newer) && !permitted.iter().any(is_evicted));
     }
 }

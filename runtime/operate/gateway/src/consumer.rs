@@ -51,7 +51,8 @@ pub(crate) fn consumer(
     if name.owner().is_some() {
         return Err(LeaseError::GroupOfService { group: name }.into());
     }
-    let (client, plan) = (client(body.client.as_ref(), (caller, user_agent))?, plan(&name, body)?);
+    let client = client(body.client.as_ref(), (caller, user_agent))?;
+    let plan = plan(&name, body)?;
     if plan.state_version.is_some() {
         name.timer_topic()
             .map_err(|error| wrong(format!("the group cannot have timers: {error}")))?;
@@ -266,11 +267,11 @@ fn check_names(plan: &Plan) -> Result<(), Problem> {
         return Err(wrong("topics must name at least one topic"));
     }
     // The log would refuse them too, but only after every node has worked through them.
-    if GROUP_SUBSCRIPTIONS_MAX < topics.len() {
+    if topics.len() > GROUP_SUBSCRIPTIONS_MAX {
         return Err(Refused::TooManySubscriptions.into());
     }
     let n_filters: usize = plan.handlers.iter().map(PlannedHandler::n_filters).sum();
-    if GROUP_TYPES_MAX < n_filters + plan.ignored.len() {
+    if n_filters + plan.ignored.len() > GROUP_TYPES_MAX {
         return Err(Refused::TooManyTypes.into());
     }
     if let Some(kind) = handled.clone().find(|kind| plan.ignored.contains(*kind)) {

@@ -52,7 +52,8 @@ impl Emitted {
     ) -> Result<(), Problem> {
         let LeasedEvent { topic, delivery, .. } = request;
         if wants_reply(delivery, &consumer.group) {
-            let (position, json) = ((delivery.topic, delivery.offset), json.get().as_bytes());
+            let position = (delivery.topic, delivery.offset);
+            let json = json.get().as_bytes();
             self.reply =
                 Some(reply::section(&delivery.event, position, json).map_err(|error| {
                     let detail = format!("{topic}@{}: {error}", delivery.offset);
@@ -78,7 +79,8 @@ impl Emitted {
         let publisher = node.publisher();
         let request =
             caller.parse(node, json.get().len(), || read_one(json.get().as_bytes())).await?;
-        let (now_ms, mut id) = (publisher.wall_ms(), [0; ID_BYTES]);
+        let now_ms = publisher.wall_ms();
+        let mut id = [0; ID_BYTES];
         let delay_ms = request.appended_ms(now_ms)? - now_ms;
         let first = || {
             let ids = DerivedIds::new(group.as_str(), &cause.topic, &cause.delivery.event);
@@ -115,7 +117,7 @@ impl Emitted {
         let dead_letter =
             cause.delivery.given_up.as_ref().map(|_| cause.delivery.event.encoded_bytes());
         let n_bytes = self.n_bytes() + dead_letter.unwrap_or_default();
-        if TRANSACTION_BYTES_MAX < n_bytes {
+        if n_bytes > TRANSACTION_BYTES_MAX {
             let detail = format!("{n_bytes} emitted bytes exceed {TRANSACTION_BYTES_MAX} bytes");
             return Err(Problem::new(error_codes::BATCH_TOO_LARGE, detail));
         }

@@ -93,7 +93,7 @@ impl EventRequest<'_> {
     /// If a delay ends after the year 9999.
     pub(crate) fn appended_ms(&self, now_ms: u64) -> Result<u64, Problem> {
         let at_ms = self.deliver_at.map_or(now_ms, |time| time.future_ms(now_ms));
-        if TIME_MS_MAX < at_ms {
+        if at_ms > TIME_MS_MAX {
             let detail = "deliver_at: the delay ends after the year 9999";
             return Err(self.blame(Problem::new(error_codes::BAD_EVENT, detail)));
         }
@@ -177,7 +177,7 @@ pub(crate) fn inherit_trace_context(events: &mut [EventRequest<'_>], request: &H
             continue;
         }
         n_bytes += context.len();
-        if REQUEST_ENCODED_BYTES_MAX < n_bytes {
+        if n_bytes > REQUEST_ENCODED_BYTES_MAX {
             return;
         }
         event.headers.extend(&context);

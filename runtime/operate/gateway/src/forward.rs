@@ -111,7 +111,8 @@ impl RequestHead {
     fn new(method: &Method, uri: &Uri, headers: &HeaderMap, extensions: &Extensions) -> Self {
         let credential = Caller::of(extensions).secret().map(Secret::expose);
         let identity = Identity::of(extensions);
-        let (method, uri) = (method.to_string(), uri.to_string());
+        let method = method.to_string();
+        let uri = uri.to_string();
         Self { method, uri, content_type: content_type(headers), credential, identity }
     }
 

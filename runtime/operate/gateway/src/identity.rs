@@ -82,7 +82,8 @@ impl Identity {
 
     /// A refusal that says what the caller has, and what the request needs.
     pub(crate) fn refusal(&self, needed: &str) -> Problem {
-        let (name, role) = (self.name.as_ref().map_or("", CredentialName::as_str), self.role());
+        let name = self.name.as_ref().map_or("", CredentialName::as_str);
+        let role = self.role();
         let detail =
             format!("credential {name} has the role {role}, but this request needs {needed}");
         Problem::new(error_codes::FORBIDDEN, detail)

@@ -74,7 +74,8 @@ enum Phase {
 impl Live {
     pub(crate) fn new(admin: Arc<Admin>) -> Self {
         let (tick, _) = watch::channel(None);
-        let (phase, viewers) = (Mutex::new(Phase::Idle), Mutex::default());
+        let phase = Mutex::new(Phase::Idle);
+        let viewers = Mutex::default();
         Self { shared: Arc::new(Shared { admin, tick, phase, closed: Notify::new(), viewers }) }
     }
 
@@ -124,10 +125,10 @@ impl Shared {
     /// of the streams that the other credentials have left.
     fn admit(&self, identity: Identity) -> Option<Arc<Identity>> {
         let mut viewers = self.viewers.lock().unwrap_or_else(PoisonError::into_inner);
-        viewers.retain(|viewer| 0 < viewer.strong_count());
+        viewers.retain(|viewer| viewer.strong_count() > 0);
         let own = viewers.iter().filter_map(Weak::upgrade).filter(|it| it.name == identity.name);
         let n_kept = if identity.role() == Role::Admin { 0 } else { KEPT_FOR_ADMINS + own.count() };
-        if LIVE_VIEWERS_MAX <= viewers.len() + n_kept {
+        if viewers.len() + n_kept >= LIVE_VIEWERS_MAX {
             return None;
         }
         let identity = Arc::new(identity);
@@ -141,7 +142,8 @@ impl Shared {
 }
 
 async fn send_ticks(shared: Arc<Shared>) {
-    let (mut number, mut previous) = (0, String::new());
+    let mut number = 0;
+    let mut previous = String::new();
     loop {
         // An error means that the node is stopping or overloaded. Viewers then see no new tick.
         if let Ok(overview) = shared.admin.overview().await {
@@ -190,7 +192,9 @@ impl Viewer {
         mut ticks: watch::Receiver<Option<(Tick, Arc<OverviewInfo>)>>,
         mut sender: http_body_util::channel::Sender<Bytes, axum::Error>,
     ) {
-        let (mut next, mut previous, identity) = (None, String::new(), &self.identity);
+        let mut next = None;
+        let mut previous = String::new();
+        let identity = &self.identity;
         while ticks.changed().await.is_ok() && self.caller.is_still(identity, &self.node) {
             let Some((mut tick, overview)) = ticks.borrow_and_update().clone() else { return };
             if !identity.can_read_all() {

@@ -128,7 +128,7 @@ fn media_type(headers: &HeaderMap) -> Result<&str, Problem> {
         let detail = "content-encoding is not supported; send the body as it is";
         return Err(Problem::new(error_codes::CONTENT_TYPE, detail));
     }
-    if 1 < headers.get_all(header::CONTENT_TYPE).iter().count() {
+    if headers.get_all(header::CONTENT_TYPE).iter().count() > 1 {
         return Err(Problem::new(
             error_codes::CONTENT_TYPE,
             "content-type was sent twice; send it once",

@@ -43,7 +43,8 @@ pub(crate) fn payload<'a>(
 
 /// The bytes of JSON without the white space between its tokens.
 fn tokens(json: &[u8]) -> impl Iterator<Item = u8> {
-    let (mut is_string, mut is_escaped) = (false, false);
+    let mut is_string = false;
+    let mut is_escaped = false;
     json.iter().copied().filter(move |&byte| {
         is_string ^= byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;

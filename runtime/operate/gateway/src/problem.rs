@@ -42,7 +42,8 @@ pub struct Problem {
 impl Problem {
     /// `detail` names the cause and the limit.
     pub fn new(code: &'static ErrorCode, detail: impl Into<String>) -> Self {
-        let (status, retry) = (code.status, code.retry);
+        let status = code.status;
+        let retry = code.retry;
         Self {
             code,
             status,

@@ -161,7 +161,8 @@ impl RequestHandler {
         audience: Audience,
         (connection, has_permit): (&Connection, bool),
     ) -> Response {
-        let (began, (mut head, body)) = (Instant::now(), request.into_parts());
+        let began = Instant::now();
+        let (mut head, body) = request.into_parts();
         let api = self.api.as_ref().filter(|_| audience == Audience::Operators);
         let matched = Matched::of(&head.method, head.uri.path());
         let access = match api {

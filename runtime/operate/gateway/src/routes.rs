@@ -220,7 +220,8 @@ impl Matched {
 }
 
 fn matches(pattern: &str, path: &str) -> bool {
-    let (mut patterns, mut parts) = (pattern.split('/'), path.split('/'));
+    let mut patterns = pattern.split('/');
+    let mut parts = path.split('/');
     loop {
         match (patterns.next(), parts.next()) {
             (None, None) => return true,

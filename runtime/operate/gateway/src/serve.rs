@@ -261,7 +261,8 @@ async fn run(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) {
     let connections = Connections::of_process();
-    let (graceful, mut tasks) = (GracefulShutdown::new(), JoinSet::new());
+    let graceful = GracefulShutdown::new();
+    let mut tasks = JoinSet::new();
     let serving = async {
         shutdown.await;
         let deadline = Instant::now() + drain_timeout;
@@ -296,7 +297,8 @@ async fn accept(
                 backoff.reset();
                 // Drop the handles of closed connections.
                 while tasks.try_join_next().is_some() {}
-                let (connection, handler) = (connections.add(peer.ip()), Arc::clone(handler));
+                let connection = connections.add(peer.ip());
+                let handler = Arc::clone(handler);
                 let tls = listeners.tls.as_ref().filter(|_| audience == Audience::Operators);
                 tasks.spawn(serve_client(
                     (stream, tls.map(Tls::acceptor)),
@@ -339,7 +341,8 @@ async fn serve_client(
         tracing::debug!(%error, "connection failed before its first request");
         return;
     }
-    let (handler, connection) = (&handler, &connection);
+    let handler = &handler;
+    let connection = &connection;
     let answer = |request| async move {
         let has_permit = connection.begin_request().await;
         let mut response = handler.answer(request, audience, (connection, has_permit)).await;
@@ -372,10 +375,12 @@ async fn serve_stream<F: Future<Output = Response>>(
     watcher: Watcher,
     answer: impl Fn(Request<Incoming>) -> F,
 ) {
-    let (has_request, lingers) = (AtomicBool::new(false), Arc::new(AtomicBool::new(false)));
+    let has_request = AtomicBool::new(false);
+    let lingers = Arc::new(AtomicBool::new(false));
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
-        let (response, lingers) = (answer(request), &lingers);
+        let response = answer(request);
+        let lingers = &lingers;
         async move {
             let response = response.await;
             if response.status().is_client_error() || response.status().is_server_error() {
@@ -417,7 +422,8 @@ mod tests {
 
     fn options(listen: &str, token: Option<&str>) -> GatewayOptions {
         let listen = listen.parse().unwrap();
-        let (token, drain_timeout) = (token.map(str::to_owned), Duration::ZERO);
+        let token = token.map(str::to_owned);
+        let drain_timeout = Duration::ZERO;
         GatewayOptions { listen, token, tls: None, routes_listen: None, drain_timeout }
     }
 

@@ -42,7 +42,7 @@ impl Tls {
     /// The acceptor for a new connection. Invalid files, as in the middle of a renewal, change nothing.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
         let (acceptor, read_at) = &mut *self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if RELOAD_INTERVAL <= read_at.elapsed() {
+        if read_at.elapsed() >= RELOAD_INTERVAL {
             *read_at = Instant::now();
             match self.files.acceptor() {
                 Ok(renewed) => *acceptor = renewed,
@@ -55,7 +55,8 @@ impl Tls {
 
 impl TlsFiles {
     fn acceptor(&self) -> Result<TlsAcceptor, String> {
-        let (certificate, key) = (self.certificate.display(), self.key.display());
+        let certificate = self.certificate.display();
+        let key = self.key.display();
         let chain = CertificateDer::pem_file_iter(&self.certificate).and_then(Iterator::collect);
         let chain = chain.map_err(|error| format!("{certificate} (http.tls_cert): {error}"))?;
         let secret = PrivateKeyDer::from_pem_file(&self.key)

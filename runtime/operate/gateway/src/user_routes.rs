@@ -46,9 +46,10 @@ impl UserRoutes {
     pub(crate) fn new(routes: Router, threads: Handle) -> Self {
         let free = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
         // axum refuses a route layer on a router without routes.
-        let routes = match routes.has_routes() {
-            true => routes.route_layer(map_response(mark_routed)),
-            false => routes,
+        let routes = if routes.has_routes() {
+            routes.route_layer(map_response(mark_routed))
+        } else {
+            routes
         };
         Self { routes: TowerToHyperService::new(routes), threads, free }
     }

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn back_off_starts_over_after_a_stable_connection() {
-        let (mut backoff, began) = (Backoff::new(), Instant::now());
+        let mut backoff = Backoff::new();
+        let began = Instant::now();
         let delay_at = |secs| backoff.next_delay(began + Duration::from_secs(secs)).as_millis();
         assert_eq!([0, 1, 2, 60, 61].map(delay_at), [100, 200, 400, 100, 200]);
     }

@@ -139,7 +139,7 @@ impl Bookmarks {
         let deleted = from..arrived.last().map_or(oldest, |last| last.at.offset.get().min(oldest));
         let n_arrived = arrived.iter().filter(|it| deleted.contains(&it.at.offset.get())).count();
         let n_missed = deleted.end.saturating_sub(from + n_arrived as u64);
-        if 0 < n_missed && !has_gaps {
+        if n_missed > 0 && !has_gaps {
             self.losses.push(format!(
                 "The broker has deleted up to {n_missed} messages of {} before the bridge could read them, below \
                  position {partition}:{}. Give it a longer retention.",
@@ -177,10 +177,13 @@ impl Bookmarks {
 
     /// Moves a bookmark past a message, unless it is further already.
     pub(crate) fn pass(&mut self, message: &Message, stamp: Option<&Stamp>) {
-        let (bookmark, next) = (self.change(message.at.partition), message.at.offset.next().get());
+        let bookmark = self.change(message.at.partition);
+        let next = message.at.offset.next().get();
         if bookmark.next < next {
-            (bookmark.next, bookmark.accounted) = (next, bookmark.accounted.max(Some(next)));
-            (bookmark.last, bookmark.partly_stored) = (Some(LastMessage::of(message)), None);
+            bookmark.next = next;
+            bookmark.accounted = bookmark.accounted.max(Some(next));
+            bookmark.last = Some(LastMessage::of(message));
+            bookmark.partly_stored = None;
             bookmark.known_through_ms.take_if(|known_ms| *known_ms < message.time_ms);
             stamp.into_iter().for_each(|stamp| bookmark.stamps.insert(stamp));
         }

@@ -297,7 +297,7 @@ pub(crate) async fn send_by_key<'a, F: Future<Output = Vec<Result<Stored, Broker
     while !queues.is_empty() {
         let (indexes, round): (Vec<_>, Vec<_>) =
             queues.iter_mut().take(round_max).filter_map(Iterator::next).unzip();
-        if SEND_TIME_MAX <= began.elapsed() {
+        if began.elapsed() >= SEND_TIME_MAX {
             ended.get_or_insert(BrokerError::Unreachable(
                 "the broker confirms too slowly".to_owned(),
             ));

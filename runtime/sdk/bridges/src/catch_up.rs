@@ -37,7 +37,8 @@ mod tests {
     /// The first request may have been answered before the other callers have got their events.
     #[tokio::test(start_paused = true)]
     async fn the_callers_during_one_request_share_the_next_request() {
-        let (shared, n_requests) = (SharedCatchUp::default(), Cell::new(0));
+        let shared = SharedCatchUp::default();
+        let n_requests = Cell::new(0);
         let request = async || {
             n_requests.set(n_requests.get() + 1);
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -18,7 +18,8 @@ impl Claim {
     /// The reason why a new cell must not read a topic that has this other claim. Other texts contradict nothing.
     pub(crate) fn conflict_with(&self, other: &str) -> Option<String> {
         let (number, rest) = other.strip_prefix(PREFIX)?.split_once("-of-")?;
-        let (n_cells, cell) = (rest.split_once('-')?.0, self.cell);
+        let n_cells = rest.split_once('-')?.0;
+        let cell = self.cell;
         if n_cells != cell.n_cells.to_string() {
             return Some(format!(
                 "{n_cells} cells share the topic, but this is cell {cell}, and their number cannot change"

@@ -34,7 +34,8 @@ pub(crate) fn message_of(event: &NewEvent<'_>, topic: &str, binding: &Binding) -
     if pairs.iter().all(is_plain) && !event.id.contains('%') && !event.kind.contains('%') {
         return Message::of(event, topic, binding);
     }
-    let (mut all, mut plain) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut plain = Vec::new();
     pairs.iter().for_each(|(name, value)| headers::put(&mut all, name, value));
     pairs
         .into_iter()
@@ -51,7 +52,8 @@ pub(crate) fn message_of(event: &NewEvent<'_>, topic: &str, binding: &Binding) -
 pub(crate) fn restore(fields: &mut Fields, message: &Message, topic: &str) {
     let original = message.header(ORIGINAL).and_then(|text| BASE64_STANDARD.decode(text).ok());
     if let Some(event) = original.and_then(|bytes| only_event(bytes.into())) {
-        (fields.id, fields.kind) = (event.id().to_owned(), event.kind().to_owned());
+        fields.id = event.id().to_owned();
+        fields.kind = event.kind().to_owned();
         fields.headers.clear();
         for (name, value) in headers::parse(event.headers()).unwrap_or_default() {
             headers::put(&mut fields.headers, name, value);

@@ -33,15 +33,18 @@ use crate::turns::take_turn;
 
 /// The task that copies messages.
 pub(crate) fn spec<R: Reader>(bridge: Arc<Bridge>) -> ServiceSpec {
-    let (group, status) = (bridge.group(), Arc::clone(&bridge.status));
+    let group = bridge.group();
+    let status = Arc::clone(&bridge.status);
     let run: NewTask = Arc::new(move |env: &ServiceEnv| {
-        let (bridge, node) = (Arc::clone(&bridge), env.handle.clone());
+        let bridge = Arc::clone(&bridge);
+        let node = env.handle.clone();
         Box::pin(async move {
             loop {
                 let copying = Box::pin(copy_for_ever::<R>(&bridge, &node));
-                match has_bookmarks::<R>(&bridge, &node) {
-                    true => take_turn(&bridge.status, &node, copying).await,
-                    false => copying.await,
+                if has_bookmarks::<R>(&bridge, &node) {
+                    take_turn(&bridge.status, &node, copying).await
+                } else {
+                    copying.await
                 }
             }
         })
@@ -88,9 +91,10 @@ async fn copy<R: Reader>(
     node.catch_up().await?;
     let topic = node.publisher().topic(&bridge.topic()).await?;
     node.publisher().add_publisher(topic, bridge.group().as_str());
-    let mut appender = match has_bookmarks::<R>(bridge, node) {
-        true => Some(Appender::open::<R>((bridge, node), topic).await?),
-        false => None,
+    let mut appender = if has_bookmarks::<R>(bridge, node) {
+        Some(Appender::open::<R>((bridge, node), topic).await?)
+    } else {
+        None
     };
     let resume = appender.as_mut().map(Appender::resume);
     let mut reader = Box::pin(R::connect(bridge, resume, backoff.has_failed())).await?;

@@ -123,7 +123,8 @@ impl Bridges for Node {
     fn bridges(mut self) -> Result<Self> {
         // The node does not start with settings of bridges or a broker that nobody has taken.
         let config = self.config_mut();
-        let (bridges, broker) = (mem::take(&mut config.bridges), mem::take(&mut config.broker));
+        let bridges = mem::take(&mut config.bridges);
+        let broker = mem::take(&mut config.broker);
         let specs = bridges.into_iter().map(|(name, bridge)| spec(name, bridge));
         let outboxes = mem::take(&mut config.outboxes).into_iter();
         let specs = specs.chain(outboxes.map(|(name, outbox)| outbox_spec(&name, outbox)));
@@ -163,9 +164,10 @@ fn connect<R: topics::feed::Rebalancing, W: broker::Writer>(
     node: Node,
     config: BrokerConfig,
 ) -> Node {
-    match config.cell.is_empty() {
-        true => topics::connect::<W, R>(node, config),
-        false => cell::connect::<R, W>(node, config),
+    if config.cell.is_empty() {
+        topics::connect::<W, R>(node, config)
+    } else {
+        cell::connect::<R, W>(node, config)
     }
 }
 

@@ -103,7 +103,7 @@ impl Received {
             Err(error) => return vec![Self::refused(message, error.to_string())],
         };
         let id = message.id.as_deref().filter(|id| !id.is_empty()).unwrap_or(&message.position);
-        let is_batch = 1 < events.len();
+        let is_batch = events.len() > 1;
         if is_batch && let Err(error) = check_batch(events.len(), id.len() + message.key.len()) {
             return vec![Self::refused(message, error.to_string())];
         }
@@ -150,7 +150,8 @@ impl Received {
 
     /// A message that cannot become an event, with its key, headers and payload for the report.
     fn refused(message: &Message, reason: String) -> Self {
-        let (key, payload) = (message.key.clone(), message.payload.clone());
+        let key = message.key.clone();
+        let payload = message.payload.clone();
         let mut fields = Fields { key, payload, ..Fields::default() };
         for (name, value) in &message.headers {
             headers::put(&mut fields.headers, name, value);
@@ -379,7 +380,8 @@ mod tests {
         let sent_again = |id: &str, kind: &str| {
             let headers = [("ce_id", id), ("ce_type", kind), ("ce_source", "")];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            let (position, id) = ("kafka:a:0:7".to_owned(), Some(String::new()));
+            let position = "kafka:a:0:7".to_owned();
+            let id = Some(String::new());
             let message = Message { position, id, headers, ..Message::default() };
             let sent = pass(&message, &KAFKA);
             assert_eq!(

@@ -217,13 +217,15 @@ impl NatsReader {
             None => consumer.cached_info().ack_floor.stream_sequence,
         };
         let found = consumer.cached_info();
-        let (threshold, wanted) = (found.config.inactive_threshold, source.inactive_max);
+        let threshold = found.config.inactive_threshold;
+        let wanted = source.inactive_max;
         let warning = settings::inactivity_warning(&source.stream, threshold, wanted);
         bridge.status.set_warning("inactive_threshold", warning.filter(|_| !has_bookmarks));
         bridge.status.set_warning("replicas", settings::replicas_warning(stream.cached_info()));
-        let unreadable = match has_failed {
-            true => unreadable::read_unreadable(context, (bridge, &source), floor).await?,
-            false => Vec::new(),
+        let unreadable = if has_failed {
+            unreadable::read_unreadable(context, (bridge, &source), floor).await?
+        } else {
+            Vec::new()
         };
         // A higher sequence is from another stream that had the same name.
         let last_read = bridge.last_read.load(Ordering::Relaxed);
@@ -279,8 +281,11 @@ impl NatsReader {
             }
             return Ok(Vec::new());
         };
-        (self.idle_floor, self.lost_pin) = (None, None);
-        let (mut read, mut n_pending, mut last_sequence) = (Vec::new(), 0, 0);
+        self.idle_floor = None;
+        self.lost_pin = None;
+        let mut read = Vec::new();
+        let mut n_pending = 0;
+        let mut last_sequence = 0;
         for message in batch.ok_or_else(|| unreachable("the subscription has ended"))? {
             if message.as_ref().is_err_and(|it| it.kind() == MessagesErrorKind::NoResponders) {
                 self.connection.note_no_responders().await;
@@ -288,7 +293,8 @@ impl NatsReader {
             let message = message.map_err(unreachable)?;
             let info = message.info().map_err(unreachable)?;
             if self.is_next(&message, &info).await? {
-                (n_pending, last_sequence) = (info.pending, info.stream_sequence);
+                n_pending = info.pending;
+                last_sequence = info.stream_sequence;
                 self.count_missed(last_sequence);
                 let read_message = to_message(&message, &info, self.delivered);
                 let receipt = Receipt::Read {
@@ -341,7 +347,8 @@ impl NatsReader {
 
     async fn send_acks(&mut self, stored: Vec<Receipt>) -> Result<(), BrokerError> {
         let client = self.connection.context.client();
-        let (mut skipped, n_stored) = (Vec::new(), stored.len());
+        let mut skipped = Vec::new();
+        let n_stored = stored.len();
         for (number, receipt) in (1..).zip(stored) {
             match receipt {
                 // The server applies acks in the background, in order. The partition must not be
@@ -380,7 +387,7 @@ impl NatsReader {
     fn count_missed(&mut self, sequence: u64) {
         let Some(expected) = &mut self.expected else { return };
         let n_missed = sequence.saturating_sub(mem::replace(expected, sequence + 1));
-        if 0 < n_missed {
+        if n_missed > 0 {
             self.n_missed += n_missed;
             let warning = format!(
                 "The stream {} has deleted {} messages before the bridge could read them, the last one at \
@@ -469,7 +476,7 @@ impl NatsReader {
         let floor = info.ack_floor.stream_sequence;
         let reads_all = info.config.filter_subject.is_empty();
         let is_known =
-            0 < floor && reads_all && settings::has_no_gaps(&self.stream.cached_info().config);
+            floor > 0 && reads_all && settings::has_no_gaps(&self.stream.cached_info().config);
         self.expected = (is_known && !self.has_bookmarks).then_some(floor + 1);
         Ok(())
     }
@@ -500,7 +507,7 @@ impl NatsReader {
         // The pinned reader has crashed after it had received all messages, so no new message would
         // pin another reader. If a new message comes, the server pins a reader by itself, and a
         // reset would repeat the messages that this reader has.
-        let is_orphaned = pinned.is_none() && 0 < info.num_ack_pending;
+        let is_orphaned = pinned.is_none() && info.num_ack_pending > 0;
         if mem::replace(&mut self.was_orphaned, is_orphaned) && is_orphaned {
             self.delivered = self.delivered.max(info.delivered.stream_sequence);
             debug!(consumer = self.name(), "no reader is pinned");
@@ -510,7 +517,7 @@ impl NatsReader {
             // Received messages can stay unacknowledged for long. But messages are pending if they
             // were delivered and have not arrived.
             true => self.last < info.delivered.consumer_sequence,
-            false => 0 < info.num_ack_pending,
+            false => info.num_ack_pending > 0,
         };
         Ok((is_pinned && has_pending).then_some(info.ack_floor.stream_sequence))
     }

@@ -56,8 +56,9 @@ pub(crate) fn spec<W: Writer>(bridge: Arc<Bridge>) -> ServiceSpec {
         on_max_attempts: OnMaxAttempts::DeadLetter,
         reacts: false,
     };
-    let (group, topics, status) =
-        (bridge.group(), vec![bridge.topic()], Arc::clone(&bridge.status));
+    let group = bridge.group();
+    let topics = vec![bridge.topic()];
+    let status = Arc::clone(&bridge.status);
     let own_events = EventFilters::from(vec![EventFilter::new((&bridge.topic()).into(), ANY_TYPE)]);
     let shared = Connection::new();
     let connection = move || if W::IS_SHARED { Arc::clone(&shared) } else { Connection::new() };
@@ -220,7 +221,8 @@ fn result_if_foreign(
 
 impl<W: Writer> Sender<W> {
     pub(crate) const fn new(bridge: Arc<Bridge>, connection: Arc<Connection<W>>) -> Self {
-        let (in_flight, backoff) = (InFlight::OnePerKey, Backoff::new());
+        let in_flight = InFlight::OnePerKey;
+        let backoff = Backoff::new();
         Self {
             bridge,
             connection,
@@ -240,7 +242,7 @@ impl<W: Writer> Sender<W> {
         let status = &self.bridge.status;
         status.copied(stored.clone().count() as u64, at, wall_ms());
         let n_repeated = stored.filter(|(_, stored)| stored.is_repeated).count() as u64;
-        if 0 < n_repeated {
+        if n_repeated > 0 {
             status.repeated(n_repeated);
         }
     }
@@ -260,7 +262,8 @@ impl<W: Writer> Sender<W> {
         has_first_attempt: bool,
     ) {
         if sent.iter().any(Result::is_ok) {
-            (self.n_refused, self.refused_backoff) = (0, Backoff::new());
+            self.n_refused = 0;
+            self.refused_backoff = Backoff::new();
             return;
         }
         let mut refused = sent.iter_mut().filter(|it| matches!(it, Err(BrokerError::Retryable(_))));
@@ -269,7 +272,7 @@ impl<W: Writer> Sender<W> {
             return;
         }
         self.n_refused = self.n_refused.saturating_add(1);
-        if REFUSED_BATCHES_MAX < self.n_refused {
+        if self.n_refused > REFUSED_BATCHES_MAX {
             let returned = BrokerError::Unreachable("the broker refuses all events".to_owned());
             refused.for_each(|sent| *sent = Err(returned.clone()));
         }
@@ -458,11 +461,10 @@ mod tests {
                 sleep(Duration::from_secs(5)).await;
             }
             tokio::task::yield_now().await;
-            match self.is_closed.load(Ordering::Relaxed) {
-                true => Err(BrokerError::Disconnected(Box::new(BrokerError::Permanent(
-                    "bad".to_owned(),
-                )))),
-                false => Ok(Stored::default()),
+            if self.is_closed.load(Ordering::Relaxed) {
+                Err(BrokerError::Disconnected(Box::new(BrokerError::Permanent("bad".to_owned()))))
+            } else {
+                Ok(Stored::default())
             }
         }
     }
@@ -472,7 +474,8 @@ mod tests {
         let mut builder = RecordsBuilder::with_capacity(0);
         for &id in ids {
             let key = id.split_once('-').map_or(id, |(key, _)| key).as_bytes();
-            let (headers, payload) = (b"", b"");
+            let headers = b"";
+            let payload = b"";
             builder.push(&NewEvent { id, kind: "a.v1", key, time_ms: 0, headers, payload });
         }
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
@@ -508,7 +511,8 @@ mod tests {
     /// The bridge gets another topic, and its group still reads the first one. All events have one key.
     #[tokio::test(start_paused = true)]
     async fn the_earlier_topic_of_a_bridge_is_not_sent_and_blocks_no_key() {
-        let (mut disk, mut wall_ms) = (Arc::default(), None);
+        let mut disk = Arc::default();
+        let mut wall_ms = None;
         for own in ["reviews", "payments"] {
             let config = BridgeConfig { topic: own.to_owned(), ..BridgeConfig::default() };
             let services = vec![spec::<Recording>(Arc::new(Bridge::new("out".to_owned(), config)))];
@@ -567,12 +571,13 @@ mod tests {
             sender.wait_if_refused(&mut sent, true).await;
             sent.iter().filter(|sent| matches!(sent, Err(BrokerError::Retryable(_)))).count()
         };
-        let (began, mut n_failed) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut n_failed = 0;
         for _ in 0..200 {
             n_failed += n_failed_of(refused()).await;
         }
         assert_eq!(n_failed, 4 * 64 + 196);
-        assert!(Duration::from_secs(600) < began.elapsed());
+        assert!(began.elapsed() > Duration::from_secs(600));
         n_failed_of(vec![Ok(Stored::default())]).await;
         assert_eq!(n_failed_of(refused()).await, 64);
     }

@@ -46,9 +46,11 @@ use crate::turns::take_turn;
 /// The reason why the URL of the database cannot be read.
 pub(crate) fn spec(name: &str, config: OutboxConfig) -> Result<ServiceSpec, String> {
     let outbox = Arc::new(Outbox::new(name, config)?);
-    let (group, status) = (outbox.group.clone(), Arc::clone(&outbox.status));
+    let group = outbox.group.clone();
+    let status = Arc::clone(&outbox.status);
     let run = Arc::new(move |env: &ServiceEnv| {
-        let (outbox, node) = (Arc::clone(&outbox), env.handle.clone());
+        let outbox = Arc::clone(&outbox);
+        let node = env.handle.clone();
         let relaying = async move {
             tokio::join!(take_turns(&outbox, &node), sweep_for_ever(&outbox, &node));
             Ok(())

@@ -121,7 +121,8 @@ async fn open(bridge: &Bridge, url: &str) -> Result<(Connection, Channel), Strin
         "/".clone_into(&mut uri.vhost);
     }
     if !user.is_empty() {
-        let (username, password) = (user.clone(), password.expose().to_owned());
+        let username = user.clone();
+        let password = password.expose().to_owned();
         uri.authority.userinfo = AMQPUserInfo { username, password };
     }
     let mut tls = OwnedTLSConfig::default();
@@ -203,7 +204,8 @@ async fn has_own_queue(connection: &Connection, name: &ShortString) -> Result<bo
 /// An exchange with a queue that gets all messages. An existing exchange only changes if a bridge
 /// has created the queue: that bridge may have crashed before it could bind it.
 async fn create_exchange(connection: &Connection, name: &ShortString) -> Result<(), Error> {
-    let (topic, none) = (ExchangeKind::Topic, FieldTable::default);
+    let topic = ExchangeKind::Topic;
+    let none = FieldTable::default;
     let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
     let probe = connection.create_channel().await?;
     let channel = connection.create_channel().await?;
@@ -251,8 +253,8 @@ impl Reader for RabbitReader {
             let comes_alone = bridge.needs_small_batches.load(Ordering::Relaxed);
             let n_unacked = if comes_alone { 1 } else { UNACKED_MAX };
             channel.basic_qos(n_unacked, BasicQosOptions::default()).await?;
-            let (name, options) =
-                (ShortString::truncated(bridge.consumer()), BasicConsumeOptions::default());
+            let name = ShortString::truncated(bridge.consumer());
+            let options = BasicConsumeOptions::default();
             channel.basic_consume(queue.clone(), name, options, FieldTable::default()).await
         };
         let consumer = within(consume).await;
@@ -283,7 +285,7 @@ impl Reader for RabbitReader {
     async fn read(&mut self) -> Result<Vec<(Message, u64)>, BrokerError> {
         let ended = || BrokerError::Unreachable("the broker has ended the subscription".to_owned());
         let deliveries = loop {
-            if self.measured.is_some_and(|at| MEASURE_INTERVAL <= at.elapsed()) {
+            if self.measured.is_some_and(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 self.measure().await?;
             }
             let (_, messages) = self.subscription.as_mut().expect("it is not dropped yet");
@@ -314,7 +316,8 @@ impl RabbitReader {
     /// Warns if the broker may drop messages before they are stored.
     fn warn_of_loss(&self, first: Option<&Result<Delivery, Error>>) {
         let Some(Ok(first)) = first else { return };
-        let (queue, header) = (self.queue.as_str(), |name| text_header(&first.properties, name));
+        let queue = self.queue.as_str();
+        let header = |name| text_header(&first.properties, name);
         let stream = header("x-stream-offset").map(|_| {
             format!(
                 "{queue} is a stream. The bridge misses the messages that arrive while it is not \
@@ -323,7 +326,7 @@ impl RabbitReader {
         });
         self.status.set_warning("stream", stream);
         let n_returns = header("x-delivery-count").and_then(|n| n.parse().ok()).unwrap_or(0);
-        let returns = (N_RETURNS_NOTED <= n_returns).then(|| {
+        let returns = (n_returns >= N_RETURNS_NOTED).then(|| {
             format!(
                 "A message was returned to the queue {queue} {n_returns} times. RabbitMQ 4 drops a \
                  message after 20 returns, unless the queue has a larger delivery-limit."
@@ -377,7 +380,8 @@ impl Writer for RabbitWriter {
                 create_exchange(&connection, &exchange).await?;
             } else {
                 let options = ExchangeDeclareOptions { passive: true, ..Default::default() };
-                let (kind, none) = (ExchangeKind::Topic, FieldTable::default());
+                let kind = ExchangeKind::Topic;
+                let none = FieldTable::default();
                 channel.exchange_declare(exchange.clone(), kind, options, none).await?;
             }
             channel.confirm_select(ConfirmSelectOptions::default()).await
@@ -405,7 +409,8 @@ impl RabbitWriter {
         let properties = properties_of(message, frame_max).map_err(BrokerError::Permanent)?;
         // Without this, messages that no queue takes would be confirmed, too.
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        let (exchange, key) = (self.exchange.clone(), routing_key_of(message));
+        let exchange = self.exchange.clone();
+        let key = routing_key_of(message);
         let sent = identity(&key, &properties);
         let confirmation = async {
             let payload = &message.payload;

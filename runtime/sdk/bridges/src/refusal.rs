@@ -43,7 +43,8 @@ pub(crate) fn event<'a>(
     report: &'a str,
     refused: &'a Fields,
 ) -> NewEvent<'a> {
-    let (key, payload) = (key_of(refused), report.as_bytes());
+    let key = key_of(refused);
+    let payload = report.as_bytes();
     NewEvent { id, kind: REFUSED_KIND, key, time_ms, headers: b"", payload }
 }
 

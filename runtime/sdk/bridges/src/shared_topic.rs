@@ -27,11 +27,14 @@ pub(crate) async fn stamps_for(
 ) -> Result<Option<Vec<Stamp>>, CommandError> {
     // An old floor would do, but an old state might not know that an event is redriven.
     bridge.catch_up.run(node.catch_up()).await?;
-    let (cell, group, topic, source) =
-        (bridge.cell, bridge.group(), bridge.topic(), bridge.source());
+    let cell = bridge.cell;
+    let group = bridge.group();
+    let topic = bridge.topic();
+    let source = bridge.source();
     let events: Vec<_> = batch.iter().map(|it| (it.offset, it.event.check)).collect();
     let query = move |state: &StateMachine| {
-        let (group, topic) = (state.group(&group)?, state.topic_id(&topic)?);
+        let group = state.group(&group)?;
+        let topic = state.topic_id(&topic)?;
         let floor = group.subscriptions.iter().find(|it| it.topic == topic)?.floor;
         let lineage = state.lineage(topic)?;
         let stamp = |(offset, check): (Offset, _)| {
@@ -42,7 +45,7 @@ pub(crate) async fn stamps_for(
             };
             Stamp { branch: lineage.branch_of(offset), offset: offset.get(), floor, check }
         };
-        let is_checked = state.cell() == cell && 0 < state.source_position(&source);
+        let is_checked = state.cell() == cell && state.source_position(&source) > 0;
         is_checked.then(|| events.into_iter().map(stamp).collect())
     };
     Ok(node.read_state(query).await?)
@@ -85,7 +88,8 @@ impl SharedTopic {
 
     /// Marks an event, so that the sender leaves it alone. Refuses it if its key is in a wrong partition.
     pub(crate) fn admit(&self, message: &Message, received: &mut Received) {
-        let (key, found) = (received.fields.key.as_bytes(), message.partition.unwrap_or_default());
+        let key = received.fields.key.as_bytes();
+        let found = message.partition.unwrap_or_default();
         let expected = self.cell.partition_of(key);
         if !key.is_empty() && expected != found {
             received.refuse(format!(

@@ -37,14 +37,17 @@ impl Stamp {
             format!("{branch:x}.{offset:x}.{floor}.{}.{:x}", check as u8, seal(message, topic));
         message.headers.push((STAMP.to_owned(), text));
         // NATS drops a message whose id it knows, and a new event can have the id of an old event.
-        (message.source, message.id) = (format!("{branch:x}"), Some(offset.to_string()));
+        message.source = format!("{branch:x}");
+        message.id = Some(offset.to_string());
     }
 
     /// The stamp of a message from the broker's topic with this name; `None` unless a cell has sent it there.
     pub(crate) fn of(message: &Message, topic: &str) -> Option<Self> {
         let mut parts = message.header(STAMP)?.split('.');
         let mut next = || u64::from_str_radix(parts.next()?, 16).ok();
-        let (branch, offset, floor) = (next()?, next()?, next());
+        let branch = next()?;
+        let offset = next()?;
+        let floor = next();
         let check = DuplicateCheck::from_number(next()?.try_into().ok()?);
         let stamp = Self { branch, offset, floor, check };
         (next()? == seal(message, topic) && stamp.is_in_window()).then_some(stamp)
@@ -143,20 +146,22 @@ mod tests {
     }
 
     proptest! {
-        /// Two senders send in any order. Each message that was ever sent can be stored at any later time, and again.
-        #[test]
-        fn each_event_is_new_exactly_once(steps in prop::collection::vec((0..2_u64, 0..4_u64, any::<Index>()), 0..400)) {
-            let (mut seen, mut stored, mut sent) = (SeenStamps::default(), BTreeSet::new(), Vec::new());
-            for (branch, ahead, late) in steps {
-                let floor = (0..).find(|&offset| !stored.contains(&(branch, offset))).unwrap();
-                sent.push(stamp(branch, floor + ahead, Some(floor)));
-                let newest = &sent[sent.len().saturating_sub(4)..];
-                for stamp in [late.get(newest), late.get(&sent)] {
-                    prop_assert_eq!(!seen.contains(stamp), stored.insert((stamp.branch, stamp.offset)));
-                    seen.insert(stamp);
+            /// Two senders send in any order. Each message that was ever sent can be stored at any later time, and again.
+            #[test]
+            fn each_event_is_new_exactly_once(steps in prop::collection::vec((0..2_u64, 0..4_u64, any::<Index>()), 0..400)) {
+                let mut seen = SeenStamps::default();
+    let mut stored = BTreeSet::new();
+    let mut sent = Vec::new();
+                for (branch, ahead, late) in steps {
+                    let floor = (0..).find(|&offset| !stored.contains(&(branch, offset))).unwrap();
+                    sent.push(stamp(branch, floor + ahead, Some(floor)));
+                    let newest = &sent[sent.len().saturating_sub(4)..];
+                    for stamp in [late.get(newest), late.get(&sent)] {
+                        prop_assert_eq!(!seen.contains(stamp), stored.insert((stamp.branch, stamp.offset)));
+                        seen.insert(stamp);
+                    }
+                    prop_assert!(seen.0.iter().all(|it| it.above.len() <= 4));
                 }
-                prop_assert!(seen.0.iter().all(|it| it.above.len() <= 4));
             }
         }
-    }
 }

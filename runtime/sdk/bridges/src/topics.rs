@@ -55,7 +55,8 @@ fn add_store<W: Writer, P: Rebalancing>(
     let name =
         |(name, there): (&String, &String)| Some((TopicName::new(name).ok()?, there.clone()));
     let names: BTreeMap<_, _> = config.topics.iter().filter_map(name).collect();
-    let (mut publishers, mut feeds) = (BTreeMap::new(), Vec::new());
+    let mut publishers = BTreeMap::new();
+    let mut feeds = Vec::new();
     let services = mem::take(&mut options.services);
     for (topic, there) in &names {
         let bridge = Arc::new(writing(config, topic, there.clone()));
@@ -81,7 +82,8 @@ fn add_feeds<W: Writer, P: Rebalancing>(
 ) -> Result<Vec<Arc<Feed<P>>>> {
     names.keys().try_for_each(|topic| check_patterns(service, topic))?;
     let emitted: Vec<_> = names.keys().map(|it| (bridge_of(it.as_str()), it.clone())).collect();
-    let (copies, mut feeds) = (Arc::default(), Vec::new());
+    let copies = Arc::default();
+    let mut feeds = Vec::new();
     for topic in mem::take(&mut service.topics) {
         let Some(there) = names.get(&topic) else {
             service.topics.push(topic);
@@ -118,15 +120,16 @@ fn add_feeds<W: Writer, P: Rebalancing>(
 
 /// A key that waits for an operator would hold back its partition for days.
 fn check(service: &ServiceSpec, topic: &TopicName) -> Result<()> {
-    match service.pausing_topics.contains(topic) {
-        false => Ok(()),
-        true => Err(Error::Broker {
+    if service.pausing_topics.contains(topic) {
+        Err(Error::Broker {
             reason: format!(
                 "service {} pauses keys of the topic {topic}, which the broker stores; use \
                  .on_max_attempts(DeadLetter)",
                 service.group
             ),
-        }),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -166,7 +169,8 @@ fn writing(config: &BrokerConfig, topic: &TopicName, write: String) -> Bridge {
 
 fn reading(config: &BrokerConfig, (topic, there): (&TopicName, &str), group: &GroupName) -> Bridge {
     let name = bridge_name(&format!("{topic}.{group}"));
-    let (read, topic) = (there.to_owned(), topic.to_string());
+    let read = there.to_owned();
+    let topic = topic.to_string();
     let bridge = BridgeConfig { read, topic, create: true, ..config.connection() };
     Bridge { n_partitions: config.partitions, ..Bridge::new(name, bridge) }
 }

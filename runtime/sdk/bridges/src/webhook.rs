@@ -142,8 +142,9 @@ fn declaration(topics: &[TopicPattern], config: &WebhookConfig) -> Result<Declar
 
 /// Attempts that last about this long. A deadline would also run during an outage, whose failures use no attempts.
 fn retry_policy(retry_for: Option<Duration>) -> RetryPolicy {
-    let (mut left, mut bound, mut attempts) =
-        (retry_for.unwrap_or(Duration::MAX), RETRY_DELAY_MIN, 1);
+    let mut left = retry_for.unwrap_or(Duration::MAX);
+    let mut bound = RETRY_DELAY_MIN;
+    let mut attempts = 1;
     // On average, a delay is half of its bound.
     while !left.is_zero() && bound < RETRY_DELAY_MAX {
         left = left.saturating_sub(bound / 2);

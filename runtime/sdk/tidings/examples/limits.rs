@@ -60,7 +60,7 @@ pub(crate) async fn main() -> Result<(), PublishError> {
         let last = of_tenant.map(|(_, at)| *at).max().expect("the tenant was called");
         last.duration_since(began).unwrap_or_default()
     };
-    assert!(8.secs() < waited("acme"), "the flood is spread over about ten seconds");
+    assert!(waited("acme") > 8.secs(), "the flood is spread over about ten seconds");
     assert!(waited("initech") < 1.secs(), "the other tenant does not wait for it");
     Ok(())
 }

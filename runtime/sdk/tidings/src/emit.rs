@@ -163,7 +163,8 @@ impl Emitted {
                 if is_scheduled {
                     builder.mark_scheduled();
                 }
-                let (first_type, other_types) = (EventType::of::<E>(), Vec::new());
+                let first_type = EventType::of::<E>();
+                let other_types = Vec::new();
                 let section = EmittedSection { first_type, other_types, is_scheduled, builder };
                 sections.push(section);
                 sections.len() - 1

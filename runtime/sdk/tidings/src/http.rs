@@ -67,7 +67,8 @@ impl Http {
     ) -> Result<Self> {
         let token = &config.http.token;
         let token = (!token.is_empty()).then(|| token.expose().to_owned());
-        let (certificate, key) = (config.http.tls_cert.clone(), config.http.tls_key.clone());
+        let certificate = config.http.tls_cert.clone();
+        let key = config.http.tls_key.clone();
         let options = GatewayOptions {
             listen: config.http_address(),
             token,

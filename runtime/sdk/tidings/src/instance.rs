@@ -14,11 +14,13 @@ pub(crate) fn options(
     data: DataDir,
     services: Vec<ServiceSpec>,
 ) -> Result<InstanceOptions> {
-    let secret = match config.credential_file.as_os_str().is_empty() {
-        true => SecretSource::Value(config.credential.expose().parse().map_err(Error::Credential)?),
-        false => SecretSource::File(config.credential_file.clone()),
+    let secret = if config.credential_file.as_os_str().is_empty() {
+        SecretSource::Value(config.credential.expose().parse().map_err(Error::Credential)?)
+    } else {
+        SecretSource::File(config.credential_file.clone())
     };
-    let (connect, drain_timeout) = (config.connect_addresses(), config.node.drain_timeout);
+    let connect = config.connect_addresses();
+    let drain_timeout = config.node.drain_timeout;
     Ok(InstanceOptions { connect, secret, data, program: program(config), services, drain_timeout })
 }
 
@@ -26,7 +28,8 @@ pub(crate) fn options(
 fn program(config: &Config) -> Program {
     let executable = env::current_exe().unwrap_or_default();
     let build = || {
-        let (metadata, mut hasher) = (fs::metadata(&executable).ok()?, DefaultHasher::new());
+        let metadata = fs::metadata(&executable).ok()?;
+        let mut hasher = DefaultHasher::new();
         (metadata.len(), metadata.modified().ok()).hash(&mut hasher);
         Some(format!("{:07x}", hasher.finish() >> 36))
     };

@@ -88,9 +88,10 @@ impl Node {
             Err(source) => Err(Error::Handlers { socket: socket.clone(), source }),
         };
         let probes = if socket.as_os_str().is_empty() { Ok(Probes::default()) } else { journal() };
-        let data = match config.is_instance() && config.node.data_dir.as_os_str().is_empty() {
-            true => DataDir::temporary(),
-            false => DataDir::Durable(config.node.data_dir.clone()),
+        let data = if config.is_instance() && config.node.data_dir.as_os_str().is_empty() {
+            DataDir::temporary()
+        } else {
+            DataDir::Durable(config.node.data_dir.clone())
         };
         Self {
             config,
@@ -238,7 +239,8 @@ impl Node {
             let LogConfig { level, format, .. } = &self.config.log;
             logging::start(level, *format).map_err(Error::LogLevel)?;
         }
-        let (data, is_instance) = (self.data_dir(), self.config.is_instance());
+        let data = self.data_dir();
+        let is_instance = self.config.is_instance();
         let started = tokio::select! {
             started = self.start() => started,
             // An instance can wait long for a node, and has nothing to finish yet.
@@ -260,9 +262,10 @@ impl Node {
         #[cfg(not(feature = "http"))]
         let started = "started";
         // A node works without a log, for example on a full disk.
-        let _ = match is_instance {
-            true => writeln!(io::stderr(), "{started}   instance: {}", running.node.handle.id()),
-            false => writeln!(io::stderr(), "{started}   data: {}", data.display()),
+        let _ = if is_instance {
+            writeln!(io::stderr(), "{started}   instance: {}", running.node.handle.id())
+        } else {
+            writeln!(io::stderr(), "{started}   data: {}", data.display())
         };
         running.node.handle.core().spawn(exit_if_hanging(running.node.handle.clone()));
         let ended = tokio::select! {

@@ -27,7 +27,8 @@ pub struct PlannedHandler<S> {
 impl<S> PlannedHandler<S> {
     /// The handler that tidings adds to a stateful service.
     pub(crate) fn of_expiry() -> Self {
-        let (policy, runner) = (HandlerPolicy::default(), run_stateful::expiry_runner());
+        let policy = HandlerPolicy::default();
+        let runner = run_stateful::expiry_runner();
         Self {
             versions: vec![EventType::of_expiry()],
             policy,

@@ -196,7 +196,8 @@ impl Projection {
         batch: Batch<E>,
         write: impl FnOnce(&WriteTransaction, Vec<Item<E>>) -> Handled + Send + 'static,
     ) -> Handled {
-        let (projection, file) = (self.clone(), self.file.to_path_buf());
+        let projection = self.clone();
+        let file = self.file.to_path_buf();
         let apply = move |database: &Database| {
             let transaction = database.begin_write()?;
             if let Some(cluster) = other_cluster(&transaction, &batch)? {
@@ -289,8 +290,8 @@ fn other_cluster<E>(
     if batch.iter().all(|item| item.delivery.event.origin().is_some()) {
         return Ok(None);
     }
-    let (mut table, cluster) =
-        (transaction.open_table(SEEN_IN)?, batch.context.publisher().cluster_id());
+    let mut table = transaction.open_table(SEEN_IN)?;
+    let cluster = batch.context.publisher().cluster_id();
     let noted = table.get(())?.map(|row| row.value().to_owned());
     if noted.is_none() {
         table.insert((), cluster.as_str())?;
@@ -331,7 +332,7 @@ fn unique_id<E>(item: &Item<E>) -> String {
 
 /// Replaces the older table of ids by the newer one when that is full.
 fn forget_old_ids(transaction: &WriteTransaction, seen_max: u64) -> Result<(), redb::Error> {
-    if seen_max <= transaction.open_table(SEEN)?.len()? {
+    if transaction.open_table(SEEN)?.len()? >= seen_max {
         transaction.delete_table(SEEN_BEFORE)?;
         transaction.rename_table(SEEN, SEEN_BEFORE)?;
     }
@@ -375,8 +376,8 @@ mod tests {
                 forget_old_ids(&transaction, 2)?;
                 transaction.open_table(SEEN)?.insert(id, ())?;
             }
-            let (seen, before) =
-                (transaction.open_table(SEEN)?, transaction.open_table(SEEN_BEFORE)?);
+            let seen = transaction.open_table(SEEN)?;
+            let before = transaction.open_table(SEEN_BEFORE)?;
             let ids = before.iter()?.chain(seen.iter()?).map(|row| Ok(row?.0.value().to_owned()));
             ids.collect::<Result<Vec<_>, redb::Error>>()
         });

@@ -389,7 +389,8 @@ impl Publisher {
 
 fn topic_name(topic: &str, event_type: &str) -> Result<TopicName, PublishError> {
     TopicName::new(topic).map_err(|source| {
-        let (event_type, topic) = (event_type.to_owned(), topic.to_owned());
+        let event_type = event_type.to_owned();
+        let topic = topic.to_owned();
         PublishError::TopicName { event_type, topic, source }
     })
 }

@@ -41,7 +41,7 @@ impl Retry {
     /// If `n_attempts` is 0.
     #[must_use]
     pub const fn attempts(mut self, n_attempts: u32) -> Self {
-        assert!(0 < n_attempts, "an event has at least one attempt");
+        assert!(n_attempts > 0, "an event has at least one attempt");
         self.policy.attempts = n_attempts;
         self
     }

@@ -147,7 +147,8 @@ async fn run_each<E: Event, S: Send + 'static>(
     events: &mut WorkerEvents,
     first: Delivery,
 ) -> Option<Delivery> {
-    let (is_in_run, mut delivery) = (run_from::<E>(&first), first);
+    let is_in_run = run_from::<E>(&first);
+    let mut delivery = first;
     loop {
         let result = match decode_stored::<E>(&delivery.event) {
             #[cfg(feature = "postgres")]

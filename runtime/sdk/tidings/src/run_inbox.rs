@@ -72,7 +72,8 @@ async fn run<S: Send>(
     events: &WorkerEvents,
     cx: &mut Cx,
 ) -> Handled {
-    let (timeout, mut n_repeats) = (events.timeout(&cx.delivery), 0);
+    let timeout = events.timeout(&cx.delivery);
+    let mut n_repeats = 0;
     loop {
         match run_transaction((&mut *service, call), worker_context, timeout, cx).await {
             Err(failure) if is_conflict(&failure) && n_repeats < REPEATS_MAX => n_repeats += 1,
@@ -91,7 +92,8 @@ async fn run_transaction<S: Send>(
     cx: &mut Cx,
 ) -> Handled {
     let database = worker_context.database.as_ref().expect("the caller has found a database");
-    let (context, event) = (&worker_context.context, cx.metadata.clone());
+    let context = &worker_context.context;
+    let event = cx.metadata.clone();
     let row = InboxRow { group: context.group(), event: &event };
     match row.claim(database, cx.emitted.is_for_dead_letter, timeout).await? {
         Claim::New(transaction) => cx.transaction = Some(transaction),

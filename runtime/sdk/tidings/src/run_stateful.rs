@@ -131,7 +131,7 @@ async fn commit(
 ) -> Result<DeliveryResult, Failure> {
     let sections = emitted.seal(&worker_context.context, delivery).await?;
     let n_bytes = row.n_bytes() + emitted_bytes(&sections);
-    if TRANSACTION_BYTES_MAX < n_bytes {
+    if n_bytes > TRANSACTION_BYTES_MAX {
         return Err(Failure::unstorable(format!(
             "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
         )));

@@ -385,7 +385,7 @@ fn check_handlers<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     if plan.has_stray_zone || plan.handlers.iter().any(lacks_schedule) {
         return Err(PlanError::NoSchedule { group });
     }
-    if 1 < plan.hooks.len() {
+    if plan.hooks.len() > 1 {
         return Err(PlanError::TwoHooks { group });
     }
     if let Some(header) = plan.propagated.iter().find(|header| headers::is_reserved(header)) {
@@ -416,7 +416,8 @@ fn schedules<S>(plan: &Plan<S>, group: &GroupName) -> Result<DeclaredSchedules, 
 }
 
 fn check_state<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let (group, is_stateful) = (S::GROUP, plan.is_stateful());
+    let group = S::GROUP;
+    let is_stateful = plan.is_stateful();
     let needs_state = |planned: &&PlannedHandler<S>| is_stateful || planned.kind() == TIMER_TYPE;
     if let Some(planned) = plan.handlers.iter().filter(needs_state).find(|it| !it.is_stateful) {
         return Err(PlanError::HandlerWithoutState { group, event_type: planned.kind() });
@@ -445,8 +446,9 @@ fn check_database<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let (group, tasks) = (S::GROUP, &plan.tasks);
-    if SERVICE_TASKS_MAX < tasks.len() {
+    let group = S::GROUP;
+    let tasks = &plan.tasks;
+    if tasks.len() > SERVICE_TASKS_MAX {
         return Err(PlanError::TooManyTasks { group, n_tasks: tasks.len() });
     }
     let twice = tasks
@@ -457,9 +459,9 @@ fn check_tasks<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
 }
 
 fn check_types<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
-    let (group, n_types) =
-        (S::GROUP, plan.types().count() + plan.ignored.len() + plan.ignored_in.len());
-    if GROUP_TYPES_MAX < n_types {
+    let group = S::GROUP;
+    let n_types = plan.types().count() + plan.ignored.len() + plan.ignored_in.len();
+    if n_types > GROUP_TYPES_MAX {
         return Err(PlanError::TooManyTypes { group, n_types });
     }
     for &kind in plan.ignored.iter().chain(plan.ignored_in.iter().map(|(_, kind)| kind)) {
@@ -495,7 +497,7 @@ fn check_batching<S: Service>(plan: &Plan<S>) -> Result<(), PlanError> {
     let Some(Batching { size, wait }) = plan.batching else { return Ok(()) };
     if !(1..=DELIVERY_EVENTS_MAX).contains(&size) {
         Err(PlanError::BatchSize { group, size })
-    } else if BATCH_WAIT_MAX < wait {
+    } else if wait > BATCH_WAIT_MAX {
         Err(PlanError::BatchWait { group, wait })
     } else if plan.declaration().batched.is_empty() {
         Err(PlanError::NoBatchHandler { group })
@@ -510,7 +512,8 @@ fn topics_of<S: Service>(plan: &Plan<S>) -> Result<Vec<TopicName>, PlanError> {
     let parse = |topic: &'static str| {
         topic.parse::<TopicPattern>().map_err(|source| PlanError::Topic { group, topic, source })
     };
-    let (mut topics, versions) = (Vec::new(), plan.handlers.iter().flat_map(|it| &it.versions));
+    let mut topics = Vec::new();
+    let versions = plan.handlers.iter().flat_map(|it| &it.versions);
     for (idx, version) in versions.clone().enumerate() {
         // One Rust type may have handlers for several topics.
         let mut namesakes = versions.clone().take(idx).filter(|it| it.name == version.name);
@@ -540,7 +543,8 @@ fn pausing_topics<S>(plan: &Plan<S>, group: &GroupName) -> Vec<TopicName> {
 fn schemas<S>(plan: &Plan<S>, group: &GroupName) -> Vec<(TopicName, RegisteredSchema)> {
     let versions = plan.handlers.iter().flat_map(|planned| &planned.versions);
     let schemas = versions.filter_map(|version| {
-        let (event_type, owner) = (version.name.to_owned(), SchemaOwner::of_group(group));
+        let event_type = version.name.to_owned();
+        let owner = SchemaOwner::of_group(group);
         let schema = RegisteredSchema::new(event_type, owner, (version.schema)()?.into());
         Some((TopicName::new(version.topic).ok()?, schema))
     });
@@ -564,7 +568,8 @@ where
 {
     Arc::new(move |env| {
         let context = ServiceContext::new(env, probes.clone()).for_worker(&plan.propagated);
-        let (plan, service) = (Arc::clone(&plan), new_service(context.clone()));
+        let plan = Arc::clone(&plan);
+        let service = new_service(context.clone());
         Box::pin(async move {
             let failed = |failure| format!("service {} cannot be created: {failure}", S::GROUP);
             let service = service.await.map_err(failed)?;

@@ -275,7 +275,7 @@ impl TestNode {
             if found.as_ref().is_some_and(|group| group.lag == 0 && group.redriven == 0) {
                 return;
             }
-            if found.is_none() && JOIN_TIMEOUT <= waited {
+            if found.is_none() && waited >= JOIN_TIMEOUT {
                 self.assert_group_exists(group).await;
             }
             assert!(waited < SETTLE_TIMEOUT, "group {group} is not settled: {found:?}");
@@ -300,7 +300,8 @@ impl TestNode {
     /// # Panics
     /// If the service has no handler for the event, or the event becomes a dead letter or is not handled after an hour.
     pub async fn ask_state<S: Service + Stateful>(&self, event: impl Event) -> Option<S::State> {
-        let (group, (topic, event_type)) = (S::GROUP, topic_and_type(&event));
+        let group = S::GROUP;
+        let (topic, event_type) = topic_and_type(&event);
         let has_handler = S::plan(Plan::new()).declaration().handles(topic, event_type);
         assert!(has_handler, "{group} has no handler for {event_type}");
         let asked = self.publisher.ask_state::<S>(&event, SETTLE_TIMEOUT).await;

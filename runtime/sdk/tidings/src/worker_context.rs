@@ -99,7 +99,8 @@ impl WorkerContext {
         events: &WorkerEvents,
     ) -> Option<RunningHandler> {
         self.context.journal()?;
-        let (context, topic) = (Arc::clone(&self.context), self.topic(delivery.topic, events));
+        let context = Arc::clone(&self.context);
+        let topic = self.topic(delivery.topic, events);
         let place = (context.group(), self.worker, &*topic);
         Some(RunningHandler::start(context.journal()?, place, delivery))
     }
@@ -207,7 +208,8 @@ impl WorkerContext {
             ),
             Err(failure) => failure.to_string(),
         };
-        let (group, event_id) = (self.context.group(), delivery.event.id());
+        let group = self.context.group();
+        let event_id = delivery.event.id();
         warn!(
             group,
             event_id, error, "on_dead_letter failed; the dead letter is stored without its events"
@@ -259,7 +261,8 @@ impl WorkerContext {
     /// Logs a result that is no success, with `shown` in place of its error text.
     pub(crate) fn log(&self, delivery: &Delivery, result: &DeliveryResult, shown: Option<&str>) {
         if let DeliveryResult::Skipped { reason } = result {
-            let (group, event_id) = (self.context.group(), delivery.event.id());
+            let group = self.context.group();
+            let event_id = delivery.event.id();
             info!(group, event_id, event_type = delivery.event.kind(), reason, "event skipped");
         }
         // The leader does not count a failure that may be the fault of an outage or of this process.

@@ -66,8 +66,8 @@ impl Node {
         };
         let OpenedLog { identity, log, writer, checkpoint, hard_state, purged, replay } =
             tidings_log::open(Arc::new(disk.clone()), options(), fresh)?;
-        let (recovered, mut out) =
-            (RecoveredLog { log, checkpoint, hard_state, purged, replay }, Vec::new());
+        let recovered = RecoveredLog { log, checkpoint, hard_state, purged, replay };
+        let mut out = Vec::new();
         let replica =
             Replica::open(ReplicaOptions::new(NODE, 1), recovered, NOW, &mut out).unwrap();
         let mut node = Self {
@@ -113,8 +113,8 @@ impl Node {
     }
 
     fn propose(&mut self, kind: SectionKind, body: Bytes) {
-        let (proposal, mut out) =
-            (Proposal { token: Token::new(1), kind, body, may_wait: false }, Vec::new());
+        let proposal = Proposal { token: Token::new(1), kind, body, may_wait: false };
+        let mut out = Vec::new();
         self.replica.step(NOW, Input::Propose(vec![proposal]), &mut out);
         self.drive(out);
     }
@@ -191,7 +191,8 @@ impl Node {
 
     /// The offsets and ids of all retained events, and all rows.
     fn content(&self) -> (Vec<(TopicId, u64, String)>, WriteBatch) {
-        let (reader, mut content) = (self.replica.reader(), Vec::new());
+        let reader = self.replica.reader();
+        let mut content = Vec::new();
         for (topic, events) in self.replica.state().retained() {
             for offset in (events.start.get()..events.end.get()).map(Offset::new) {
                 let event = reader.read(topic, offset, 1).unwrap()[0].event(offset);
@@ -214,10 +215,12 @@ impl Source for Node {
     type Error = BackupError;
 
     fn state(&mut self, since: Option<CommitMark>) -> Result<Bytes, BackupError> {
-        let (mark, state) = (self.replica.commit_mark(), self.replica.state().encode().into());
+        let mark = self.replica.commit_mark();
+        let state = self.replica.state().encode().into();
         let continues = since.is_some_and(|since| self.replica.contains(since));
-        let (cluster, wall_ms, last_write) =
-            (self.cluster, NOW.wall_ms, self.replica.store().newest().0);
+        let cluster = self.cluster;
+        let wall_ms = NOW.wall_ms;
+        let last_write = self.replica.store().newest().0;
         Ok(StateExport { cluster, mark, continues, last_write, wall_ms, state }.encode().into())
     }
 
@@ -245,7 +248,7 @@ impl Source for Node {
         if let Some(run) = self.before_events.take() {
             run(self);
         }
-        if 0 < self.n_purges
+        if self.n_purges > 0
             && topic == TOPIC
             && events.start == self.replica.state().retained_start(topic).unwrap()
         {
@@ -304,7 +307,8 @@ fn restored(backups: &MemoryDisk, number: u32) -> Result<Node, BackupError> {
 
 /// Restores the first backup, and applies the exports of a further directory.
 fn restored_with(backups: &MemoryDisk, exports: &MemoryDisk) -> (Node, Retracted) {
-    let (disk, others) = (MemoryDisk::new(), [directory(exports)]);
+    let disk = MemoryDisk::new();
+    let others = [directory(exports)];
     let restored = restore(&directory(backups), 1, &others, new_node(&disk), &mut |_, _| {});
     disk.crash();
     (Node::open(&disk).unwrap(), restored.unwrap().retracted)
@@ -321,9 +325,10 @@ const KEEP_ONE: BackupOptions = BackupOptions { is_full: false, n_kept: NonZeroU
 
 #[test]
 fn each_backup_restores_its_moment_and_copies_only_new_events() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
-    let (first, first_content) =
-        (node.backup(&backups, BackupOptions::default()).unwrap(), node.content());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
+    let first = node.backup(&backups, BackupOptions::default()).unwrap();
+    let first_content = node.content();
     assert_eq!((first.summary.events, first.summary.scheduled_events), (40, 1));
     node.publish("c", 1);
     let second = node.backup(&backups, BackupOptions::default()).unwrap();
@@ -343,7 +348,8 @@ fn each_backup_restores_its_moment_and_copies_only_new_events() {
 
 #[test]
 fn no_crash_during_a_backup_harms_the_last_one() {
-    let (mut node, before) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let before = MemoryDisk::new();
     node.backup(&before, KEEP_ONE).unwrap();
     let old_content = node.content();
     node.command(Command::Trim { retention: Retention::NONE });
@@ -373,12 +379,13 @@ fn no_crash_during_a_backup_harms_the_last_one() {
         }
     }
     copied.dedup();
-    assert!(3 < copied.len(), "an interrupted backup is continued: {copied:?}");
+    assert!(copied.len() > 3, "an interrupted backup is continued: {copied:?}");
 }
 
 #[test]
 fn no_node_starts_from_an_incomplete_restore() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.backup(&backups, KEEP_ONE).unwrap();
     for n_changes in 0.. {
         let disk = MemoryDisk::new();
@@ -393,14 +400,15 @@ fn no_node_starts_from_an_incomplete_restore() {
             Err(error) => panic!("{n_changes}: {error}"),
         }
         if is_complete {
-            return assert!(30 < n_changes);
+            return assert!(n_changes > 30);
         }
     }
 }
 
 #[test]
 fn every_damaged_or_missing_file_is_refused_by_name() {
-    let (mut node, intact) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let intact = MemoryDisk::new();
     node.backup(&intact, KEEP_ONE).unwrap();
     for dir in ["", "states", "rows", "events"] {
         for name in intact.list(dir).unwrap() {
@@ -426,7 +434,8 @@ fn every_damaged_or_missing_file_is_refused_by_name() {
 
 #[test]
 fn backup_takes_a_newer_state_if_retention_overtakes_it() {
-    let (mut node, backups) = (Node::open(&MemoryDisk::new()).unwrap(), MemoryDisk::new());
+    let mut node = Node::open(&MemoryDisk::new()).unwrap();
+    let backups = MemoryDisk::new();
     node.command(Command::CreateTopic { name: TopicName::new("users").unwrap() });
     node.publish("a", 30);
     node.n_purges = 1;
@@ -444,7 +453,8 @@ fn backup_takes_a_newer_state_if_retention_overtakes_it() {
 /// The node goes back to an old copy of its directory, and stores other events at the same offsets.
 #[test]
 fn files_of_another_history_are_not_used() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     let old_copy = node.disk.durable_copy();
     node.publish("lost", 5);
     node.backup(&backups, KEEP_ONE).unwrap();
@@ -459,7 +469,7 @@ fn recovery_keeps_uncommitted_entries_and_only_reads_the_survivor() {
     let node = Node::with_events();
     let old = node.disk.durable_copy();
     let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
-    assert!(0 < survivor.n_uncommitted && survivor.index == node.replica.status().last_index);
+    assert!(survivor.n_uncommitted > 0 && survivor.index == node.replica.status().last_index);
     let disk = MemoryDisk::new();
     survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
@@ -476,7 +486,8 @@ fn recovery_keeps_uncommitted_entries_and_only_reads_the_survivor() {
 /// Rows are added to pages that were copied before, and the log is purged behind the backup.
 #[test]
 fn rows_that_change_during_a_backup_are_restored_as_of_its_state() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.schedule("old", 20);
     node.after_page = |node, number| match number {
         ..6 => node.schedule(&format!("new{number}-"), 3),
@@ -484,7 +495,7 @@ fn rows_that_change_during_a_backup_are_restored_as_of_its_state() {
         _ => {}
     };
     node.backup(&backups, KEEP_ONE).unwrap();
-    assert!(8 < node.n_pages);
+    assert!(node.n_pages > 8);
     assert_eq!(restored(&backups, 1).unwrap().content(), node.content());
 
     node.n_pages = 0;
@@ -504,7 +515,8 @@ fn rows_that_change_during_a_backup_are_restored_as_of_its_state() {
 
 #[test]
 fn backup_starts_again_if_a_purge_deletes_the_entries_that_have_changed_its_rows() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.schedule("old", 5);
     node.after_page = |node, number| {
         // The next page shows that the entry is missing, so each attempt reads two pages.
@@ -524,7 +536,8 @@ fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
     let mut node = Node::with_events();
     node.purge();
     node.schedule("buffered", 2);
-    let (old, disk) = (node.disk.durable_copy(), MemoryDisk::new());
+    let old = node.disk.durable_copy();
+    let disk = MemoryDisk::new();
     let survivor = Survivor::open(Arc::new(old.clone())).unwrap();
     survivor.recover(&[], new_node(&disk), &mut |_, _| {}).unwrap();
     assert_eq!((Node::open(&disk).unwrap().content(), old.n_changes()), (node.content(), 0));
@@ -538,7 +551,8 @@ fn recovery_has_the_flushed_rows_and_the_rows_of_the_log() {
 fn recovery_prefers_the_log_to_a_compacted_archive() {
     let mut node = Node::with_events();
     node.command(Command::Checkpoint);
-    let (content, reader) = (node.content(), node.replica.reader());
+    let content = node.content();
+    let reader = node.replica.reader();
     let file = reader.export(TOPIC, Offset::ZERO..Offset::new(40), usize::MAX).unwrap();
     let blocks = ArchiveFile::parse(file.bytes().clone()).unwrap().1.into_iter();
     let compacted = blocks.flat_map(|block| block.retain(|offset, _| offset.get() < 35));
@@ -555,7 +569,8 @@ fn recovery_prefers_the_log_to_a_compacted_archive() {
 /// The events are removed in favour of an event that the first state of the backup does not have.
 #[test]
 fn backup_that_meets_a_compaction_has_the_newer_events() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.before_events = Some(|node| {
         node.publish("newer", 1);
         let archive = node.replica.reader().archive();
@@ -576,20 +591,22 @@ fn backup_and_recovery_have_no_erased_events() {
         let files = disk.list(dir).unwrap().into_iter().map(read);
         files.map(|bytes| ArchiveFile::parse(bytes).unwrap().0.name().n_events).sum()
     };
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.after_page = |node, _| node.schedule("meanwhile", 1);
     node.backup(&backups, KEEP_ONE).unwrap();
     node.after_page = |_, _| {};
     let old_files = backups.list("events").unwrap();
     node.publish("c", 2);
     let keys = [KeyDigest::of(b"a3"), KeyDigest::of(b"c1")].into();
-    let (scope, through) = (ErasureScope { keys, topics: None }, node.replica.state().applied());
+    let scope = ErasureScope { keys, topics: None };
+    let through = node.replica.state().applied();
     node.command(Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false });
     node.command(Command::Checkpoint);
     node.n_pages = 0;
     node.backup(&backups, KEEP_ONE).unwrap();
     assert_eq!((count_events(&backups, "events"), node.content().0.len()), (40, 40));
-    assert!(0 < node.n_pages, "the rows of the earlier backup may have erased data");
+    assert!(node.n_pages > 0, "the rows of the earlier backup may have erased data");
     let files = backups.list("events").unwrap();
     assert_eq!(old_files.iter().filter(|name| !files.contains(name)).count(), 1);
     assert_eq!(restored(&backups, 2).unwrap().content(), node.content());
@@ -602,7 +619,8 @@ fn backup_and_recovery_have_no_erased_events() {
 
 #[test]
 fn backup_does_not_inherit_the_old_versions_of_a_compacted_topic() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     let retention = TopicRetention { compacts: true, ..TopicRetention::default() };
     node.command(Command::SetRetention { topic: TOPIC, retention });
     node.backup(&backups, KEEP_ONE).unwrap();
@@ -621,7 +639,9 @@ fn backup_does_not_inherit_the_old_versions_of_a_compacted_topic() {
 /// The backup is made while an erasure runs, after the key has got a new event and a new scheduled event.
 #[test]
 fn a_later_erasure_applies_only_up_to_its_own_position() {
-    let (mut node, backups, exports) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
+    let exports = MemoryDisk::new();
     node.erase("b0", |_| {});
     node.publish("b", 1);
     node.schedule("a", 1);
@@ -644,8 +664,10 @@ fn a_later_erasure_applies_only_up_to_its_own_position() {
 
 #[test]
 fn a_restore_tells_from_when_on_erasures_are_missing() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
-    let (often, once) = (MemoryDisk::new(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
+    let often = MemoryDisk::new();
+    let once = MemoryDisk::new();
     node.backup(&backups, KEEP_ONE).unwrap();
     for (key, wall_ms) in [("a0", 2_000), ("a1", 3_000)] {
         node.erase(key, |_| {});
@@ -670,7 +692,9 @@ fn a_restore_tells_from_when_on_erasures_are_missing() {
 /// Damage in the events of the newest backup is the usual reason to restore an older one.
 #[test]
 fn a_damaged_newer_backup_gives_its_erasures_or_is_named() {
-    let (mut node, backups, exports) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
+    let exports = MemoryDisk::new();
     node.backup(&backups, BackupOptions::default()).unwrap();
     node.export(&exports, NOW.wall_ms);
     let old_files = backups.list("events").unwrap();
@@ -690,7 +714,9 @@ fn a_damaged_newer_backup_gives_its_erasures_or_is_named() {
 
 #[test]
 fn a_recovery_applies_the_erasures_that_its_survivor_has_missed() {
-    let (mut node, exports, disk) = (Node::with_events(), MemoryDisk::new(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let exports = MemoryDisk::new();
+    let disk = MemoryDisk::new();
     let survivor = Survivor::open(Arc::new(node.disk.durable_copy())).unwrap();
     node.erase("b0", |_| {});
     node.erase("later", |_| {});
@@ -701,7 +727,8 @@ fn a_recovery_applies_the_erasures_that_its_survivor_has_missed() {
 
 #[test]
 fn exports_leave_with_the_backups_that_they_follow_unless_they_are_damaged() {
-    let (mut node, backups) = (Node::with_events(), MemoryDisk::new());
+    let mut node = Node::with_events();
+    let backups = MemoryDisk::new();
     node.backup(&backups, KEEP_ONE).unwrap();
     let bytes = node.replica.state().retractions(node.cluster.to_string(), 2_000).encode();
     backups.make_dir(EXPORTS).unwrap();

@@ -84,14 +84,15 @@ pub fn create<S: Source>(
         copied_bytes: 0,
         progress,
     };
-    let (mut before, mut gap) = (base.map(|base| (base.cluster, base.mark)), None);
+    let mut before = base.map(|base| (base.cluster, base.mark));
+    let mut gap = None;
     for n_passes in 1.. {
         let (export, state) = copy.take_state_with_rows(source, before)?;
         if let Some((topic, first)) = gap {
             let topic_text = topic_text(&state, topic);
             if state.retained_start(topic).is_some_and(|start| start <= first) {
                 return Err(BackupError::MissingEvents { topic: topic_text, first }.into());
-            } else if PASSES_MAX < n_passes {
+            } else if n_passes > PASSES_MAX {
                 return Err(BackupError::TooSlow { topic: topic_text, n_passes: PASSES_MAX }.into());
             }
         }
@@ -108,7 +109,7 @@ pub fn create<S: Source>(
             .files
             .iter()
             .find(|it| it.has_gaps() && !known.contains(it) && may_compact(it.topic));
-        if let Some(file) = compacted.filter(|_| PASSES_MAX <= n_passes) {
+        if let Some(file) = compacted.filter(|_| n_passes >= PASSES_MAX) {
             return Err(
                 BackupError::TooSlow { topic: topic_text(&state, file.topic), n_passes }.into()
             );
@@ -235,7 +236,8 @@ impl Backup<'_, '_> {
     ) -> Result<Option<(TopicId, Offset)>, S::Error> {
         // The events may come from a node that has not applied the newest erasures yet.
         let filter: ErasureFilter = state.erasures().iter().collect();
-        let (mut gap, mut n_files) = (None, 0);
+        let mut gap = None;
+        let mut n_files = 0;
         let n_bytes = self.all_bytes() + self.missing_bytes(state);
         self.save_progress(export, state)?;
         for (topic, events) in state.retained() {
@@ -321,7 +323,8 @@ impl Backup<'_, '_> {
         state: &StateMachine,
         options: BackupOptions,
     ) -> Result<Created, BackupError> {
-        let (number, manifest) = (self.number, self.manifest(export, state));
+        let number = self.number;
+        let manifest = self.manifest(export, state);
         self.directory.write_state(&export.state)?;
         self.directory.write_manifest(ManifestName { number, is_complete: true }, &manifest)?;
         let removed = self.directory.prune(options.n_kept.map_or(usize::MAX, NonZeroUsize::get))?;

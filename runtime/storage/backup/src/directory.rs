@@ -78,8 +78,10 @@ impl BackupDirectory {
         let rows: BTreeSet<_> = manifests.iter().flat_map(Manifest::rows).collect();
         let sizes =
             files.iter().map(|name| name.n_bytes).chain(rows.iter().map(|name| name.n_bytes));
-        let (mut n_done, n_bytes) = (0, sizes.sum());
-        let (mut damaged, mut damaged_rows) = (BTreeSet::new(), BTreeSet::new());
+        let mut n_done = 0;
+        let n_bytes = sizes.sum();
+        let mut damaged = BTreeSet::new();
+        let mut damaged_rows = BTreeSet::new();
         for name in rows {
             damaged_rows.extend(self.read_rows(0, name).err().map(|_| name));
             n_done += name.n_bytes;
@@ -137,7 +139,8 @@ impl BackupDirectory {
     }
 
     pub(crate) fn manifest(&self, name: ManifestName) -> Result<Manifest, BackupError> {
-        let (number, file) = (name.number, name.text());
+        let number = name.number;
+        let file = name.text();
         Manifest::decode(&self.read(number, &file)?, number, &file)
     }
 
@@ -271,7 +274,9 @@ impl BackupDirectory {
     /// Removes interrupted backups, the backups before the newest `n_kept` intact manifests, and then the files
     /// that no backup needs. Returns the numbers of the removed complete backups.
     pub(crate) fn prune(&self, n_kept: usize) -> Result<Vec<u32>, BackupError> {
-        let (mut kept, mut removed, mut has_unknown) = (Vec::new(), Vec::new(), false);
+        let mut kept = Vec::new();
+        let mut removed = Vec::new();
+        let mut has_unknown = false;
         for name in self.names()?.into_iter().rev() {
             if name.is_complete && kept.len() < n_kept {
                 let manifest = self.manifest(name);

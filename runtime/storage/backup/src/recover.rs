@@ -47,15 +47,18 @@ impl Survivor {
     pub fn open(disk: Arc<dyn Disk>) -> Result<Self, BackupError> {
         let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason } =
             tidings_log::open_read_only(disk)?;
-        let (index, purged, reader) = (log.last_index(), log.purged(), log.reader());
+        let index = log.last_index();
+        let purged = log.purged();
+        let reader = log.reader();
         let term =
-            log.term(index).filter(|_| LogIndex::ZERO < index).ok_or(BackupError::EmptyLog)?;
+            log.term(index).filter(|_| index > LogIndex::ZERO).ok_or(BackupError::EmptyLog)?;
         let committed = checkpoint.as_ref().map_or(purged.0, |it| it.index).max(hard_state.commit);
         let (state, store) = apply_whole_log(
             identity.node,
             RecoveredLog { log, checkpoint, hard_state, purged, replay },
         )?;
-        let (n_uncommitted, newest_stored_ms) = (index.since(committed), reader.newest_stored_ms());
+        let n_uncommitted = index.since(committed);
+        let newest_stored_ms = reader.newest_stored_ms();
         Ok(Self {
             identity,
             term,
@@ -114,7 +117,7 @@ impl Survivor {
                 })
             })
         });
-        let mut next = Some(Bytes::new()).filter(|_| LogIndex::ZERO < self.store.newest().0);
+        let mut next = Some(Bytes::new()).filter(|_| self.store.newest().0 > LogIndex::ZERO);
         let rows = std::iter::from_fn(|| {
             let page = self.store.export(next.take()?, ARCHIVE_FILE_BYTES);
             Some(page.inspect(|page| next = page.next()).map(|page| page.rows).map_err(Into::into))

@@ -48,10 +48,8 @@ impl NewNode {
         progress: Progress<'_>,
     ) -> Result<Retracted, BackupError> {
         let Self { disk, cluster, node, options, wall_ms } = self;
-        let (free, needed) = (
-            disk.free_bytes().map_err(failed("reading", "the free disk space"))?,
-            n_bytes + options.free_bytes_min,
-        );
+        let free = disk.free_bytes().map_err(failed("reading", "the free disk space"))?;
+        let needed = n_bytes + options.free_bytes_min;
         if free < needed {
             return Err(OpenError::NotEnoughSpace { free, needed }.into());
         }
@@ -61,7 +59,8 @@ impl NewNode {
             Identity { cluster, node, incarnation: Incarnation::default() },
             state.version(),
         )?;
-        let (store, mut n_done) = (Store::open(restore.reader())?, 0);
+        let store = Store::open(restore.reader())?;
+        let mut n_done = 0;
         for batch in rows {
             let batch = batch?;
             n_done += batch.n_bytes() as u64;

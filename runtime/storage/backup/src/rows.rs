@@ -81,7 +81,8 @@ impl<'a> RowCopy<'a> {
     ) -> Result<bool, S::Error> {
         self.clear();
         self.read_at = state.applied();
-        (self.state, self.last_write) = (Some(state), export.last_write);
+        self.state = Some(state);
+        self.last_write = export.last_write;
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
             let bytes = source.rows(export.cluster, &start)?;
@@ -154,7 +155,7 @@ impl<'a> RowCopy<'a> {
                     }
                 }
             }
-            if CHANGES_BYTES <= self.unsaved.n_bytes() {
+            if self.unsaved.n_bytes() >= CHANGES_BYTES {
                 self.save_changes()?;
             }
         }
@@ -162,7 +163,7 @@ impl<'a> RowCopy<'a> {
     }
 
     fn save_changes(&mut self) -> Result<(), BackupError> {
-        if 0 < self.unsaved.n_bytes() {
+        if self.unsaved.n_bytes() > 0 {
             let batch = mem::take(&mut self.unsaved);
             self.changes.push(self.directory.write_rows(&batch, self.is_full)?);
         }

@@ -103,7 +103,8 @@ impl Reader {
         max_bytes: usize,
         is_wanted: impl Fn(&Block) -> bool,
     ) -> Result<Vec<Block>, ReadError> {
-        let (mut blocks, mut n_bytes) = (Vec::new(), 0);
+        let mut blocks = Vec::new();
+        let mut n_bytes = 0;
         loop {
             let next = blocks.last().map_or(offsets.start, Block::end);
             let read = match read_from(next) {
@@ -270,7 +271,8 @@ impl Archive {
     }
 
     pub(crate) fn write(&self, file: &ArchiveFile) -> Result<(), ReadError> {
-        let (disk, name) = (&*self.reader.shared.disk, file.name());
+        let disk = &*self.reader.shared.disk;
+        let name = file.name();
         let file_name = archive_index::file_name(self.reader.cluster(), name);
         let written = check_free_space(disk, name.n_bytes)
             .and_then(|()| disk.make_dir(DIR))

@@ -66,8 +66,11 @@ impl ArchiveFile {
             "blocks are consecutive"
         );
         let mut compressor = Compressor::new(ZSTD_LEVEL).expect("the level is valid");
-        let (mut table, mut body, mut chunk) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut merged, mut newest_ms) = (merge_gaps(blocks).peekable(), 0);
+        let mut table = Vec::new();
+        let mut body = Vec::new();
+        let mut chunk = Vec::new();
+        let mut merged = merge_gaps(blocks).peekable();
+        let mut newest_ms = 0;
         while let Some(first) = merged.peek().map(|block| block.offset_range.first) {
             chunk.clear();
             while let Some(block) = merged.next_if(|_| chunk.len() < CHUNK_BYTES) {
@@ -109,9 +112,10 @@ impl ArchiveFile {
 
     fn named(blocks: &[Block], bytes: Bytes) -> Option<Self> {
         let OffsetRange { topic, first, .. } = blocks.first()?.offset_range;
-        let (end, newest_stored_ms) =
-            (blocks.last()?.end(), blocks.iter().map(|it| it.stored_ms).max()?);
-        let (n_bytes, hash) = (bytes.len() as u64, xxh3_64(&bytes));
+        let end = blocks.last()?.end();
+        let newest_stored_ms = blocks.iter().map(|it| it.stored_ms).max()?;
+        let n_bytes = bytes.len() as u64;
+        let hash = xxh3_64(&bytes);
         let sections = blocks.iter().filter(|it| !it.is_gap()).map(|it| &it.records);
         let n_events = sections.clone().map(|it| u64::from(it.n_events)).sum();
         let uncompressed_bytes = sections.map(|it| it.n_bytes() as u64).sum();
@@ -162,7 +166,8 @@ fn merge_gaps(blocks: &[Block]) -> impl Iterator<Item = Block> {
         {
             block.offset_range.n_events += next.offset_range.n_events;
             block.stored_ms = block.stored_ms.max(next.stored_ms);
-            (block.index, block.at) = (next.index, next.at);
+            block.index = next.index;
+            block.at = next.at;
         }
         Some(block)
     })
@@ -182,13 +187,16 @@ fn encode_block(block: &Block, chunk: &mut Vec<u8>) {
 }
 
 fn parse_block(chunk: &mut ByteReader, topic: TopicId, first: Offset) -> Result<Block, Malformed> {
-    let (index, stored_ms, at) = (LogIndex::new(chunk.u64()?), chunk.u64()?, chunk.u32()?);
+    let index = LogIndex::new(chunk.u64()?);
+    let stored_ms = chunk.u64()?;
+    let at = chunk.u32()?;
     let section = chunk.length_prefixed()?;
     if section.is_empty() {
         let offset_range = OffsetRange { topic, first, n_events: chunk.u32()? };
         return Ok(Block::gap(offset_range, (index, at), stored_ms));
     }
-    let (n_bytes, records) = (section.len(), Records::parse(section)?);
+    let n_bytes = section.len();
+    let records = Records::parse(section)?;
     if records.n_bytes() != n_bytes {
         return Err(chunk.malformed("a section is compressed twice"));
     }
@@ -217,12 +225,16 @@ struct Chunk {
 impl Head {
     fn parse(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new(WHAT, bytes.clone());
-        let (magic, crc, format) = (reader.u32()?, reader.u32()?, reader.u32()?);
+        let magic = reader.u32()?;
+        let crc = reader.u32()?;
+        let format = reader.u32()?;
         let mut head = Self { topic: TopicId::new(reader.u32()?), chunks: Vec::new() };
         let mut at = 0;
         for _ in 0..reader.u32()? {
-            let (first, newest_stored_ms) = (Offset::new(reader.u64()?), reader.u64()?);
-            let (n_bytes, crc) = (reader.u32()? as usize, reader.u32()?);
+            let first = Offset::new(reader.u64()?);
+            let newest_stored_ms = reader.u64()?;
+            let n_bytes = reader.u32()? as usize;
+            let crc = reader.u32()?;
             let uncompressed_bytes = reader.u32()? as usize;
             head.chunks.push(Chunk {
                 first,
@@ -241,7 +253,7 @@ impl Head {
             return Err(reader.malformed("it has another format version"));
         }
         let sizes = || head.chunks.iter().map(|chunk| chunk.uncompressed_bytes);
-        if sizes().any(|n_bytes| CHUNK_BYTES_MAX < n_bytes) || FILE_BYTES_MAX < sizes().sum() {
+        if sizes().any(|n_bytes| n_bytes > CHUNK_BYTES_MAX) || sizes().sum() > FILE_BYTES_MAX {
             return Err(reader.malformed("its uncompressed size exceeds the limit"));
         }
         Ok(head)
@@ -270,8 +282,9 @@ impl Chunk {
         let bytes = decompress(&bytes, self.uncompressed_bytes).ok();
         let bytes = bytes.filter(|bytes| bytes.len() == self.uncompressed_bytes);
         let bytes = bytes.ok_or(malformed("a chunk cannot be decompressed"))?;
-        let (mut reader, mut first) = (ByteReader::new(WHAT, bytes.into()), self.first);
-        while 0 < reader.n_left() {
+        let mut reader = ByteReader::new(WHAT, bytes.into());
+        let mut first = self.first;
+        while reader.n_left() > 0 {
             let block = parse_block(&mut reader, topic, first)?;
             let end = first.checked_plus(block.offset_range.n_events.into());
             let end = end.filter(|&end| first < end && block.records.topic == topic);
@@ -321,7 +334,8 @@ pub(crate) fn read(
         ReadFrom::Offset(from) => block.end() <= from,
         ReadFrom::StoredSince(since_ms) => block.stored_ms < since_ms,
     };
-    let (mut found, mut n_bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut n_bytes = 0;
     for chunk in head.chunks.iter().skip(n_skipped) {
         let id = (*name, chunk.first);
         let mut blocks = cache.take(id).unwrap_or_default();

@@ -64,7 +64,8 @@ pub(crate) struct ArchiveIndex {
 impl ArchiveIndex {
     /// Reads only the names of the files.
     pub(crate) fn read(disk: &dyn Disk, cluster: ClusterId) -> io::Result<Self> {
-        let (mut index, prefix) = (Self::default(), prefix(cluster));
+        let mut index = Self::default();
+        let prefix = prefix(cluster);
         for name in disk.list(DIR)?.iter().filter_map(|name| name.strip_prefix(&prefix)) {
             match name.parse() {
                 Ok(name) => index.add(name),

@@ -56,7 +56,9 @@ impl fmt::Display for ArchiveName {
             n_bytes,
             hash,
         } = self;
-        let (topic, first, end) = (topic.get(), first.get(), end.get());
+        let topic = topic.get();
+        let first = first.get();
+        let end = end.get();
         write!(
             f,
             "{topic:04x}-{first:012x}-{end:012x}-{newest_stored_ms:x}-{n_events:x}-{uncompressed_bytes:x}-\
@@ -73,11 +75,9 @@ impl FromStr for ArchiveName {
             let mut numbers =
                 text.strip_suffix(".events")?.split('-').map(|it| u64::from_str_radix(it, 16).ok());
             let mut next = || numbers.next().flatten();
-            let (topic, first, end) = (
-                TopicId::new(next()?.try_into().ok()?),
-                Offset::new(next()?),
-                Offset::new(next()?),
-            );
+            let topic = TopicId::new(next()?.try_into().ok()?);
+            let first = Offset::new(next()?);
+            let end = Offset::new(next()?);
             Some(Self {
                 topic,
                 first,

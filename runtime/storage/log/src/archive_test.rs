@@ -175,7 +175,7 @@ fn no_crash_during_a_purge_loses_an_event() {
         node.model.check(&node.log, true);
         assert_eq!((node.model.ids[&QUIET].len(), node.disk.list(DIR).unwrap().len()), (139, 2));
         if is_complete {
-            return assert!(10 < n_changes);
+            return assert!(n_changes > 10);
         }
     }
 }

@@ -71,7 +71,8 @@ impl Block {
         if verdicts.iter().all(|&(is_kept, _)| is_kept) {
             return vec![self];
         }
-        let (mut parts, mut bytes) = (Vec::new(), 0..0);
+        let mut parts = Vec::new();
+        let mut bytes = 0..0;
         for run in verdicts.chunk_by(|a, b| a.0 == b.0) {
             let first = parts.last().map_or(self.offset_range.first, Self::end);
             let offset_range =
@@ -90,8 +91,8 @@ impl Block {
 
     /// The part of the block at these offsets, if there is one.
     pub(crate) fn within(self, offsets: Range<Offset>) -> Option<Self> {
-        let (first, end) =
-            (self.offset_range.first.max(offsets.start), self.end().min(offsets.end));
+        let first = self.offset_range.first.max(offsets.start);
+        let end = self.end().min(offsets.end);
         if end <= first {
             None
         } else if self.is_gap() || self.offsets() == (first..end) {

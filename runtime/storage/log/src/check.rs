@@ -147,7 +147,8 @@ fn read_segments(
 ) -> Result<(), OpenError> {
     let mut first_error = Ok(());
     for (used, after) in scan.used.iter().zip(scan.used.iter().skip(1)) {
-        let (number, first) = (used.segment.number, used.segment.first);
+        let number = used.segment.number;
+        let first = used.segment.first;
         let mut report = SegmentReport { number, first, n_frames: 0, bad: None };
         match read_segment(disk, used, after.head.closed_at) {
             Ok((_, n_frames)) => report.n_frames = n_frames,
@@ -162,7 +163,8 @@ fn read_segments(
     }
     if let Some(last) = scan.used.last() {
         let bad = log_end.is_torn.then_some(log_end.cut);
-        let (number, first) = (last.segment.number, last.segment.first);
+        let number = last.segment.number;
+        let first = last.segment.first;
         reports.push(SegmentReport { number, first, n_frames: log_end.n_frames, bad });
     }
     first_error

@@ -34,7 +34,8 @@ impl ChunkCache {
 
     pub(crate) fn put(&self, id: ChunkId, blocks: Vec<Block>) {
         let n_bytes = blocks.iter().map(|it| size_of::<Block>() + it.records.n_bytes()).sum();
-        let (mut chunks, mut all_bytes) = (self.lock(), 0);
+        let mut chunks = self.lock();
+        let mut all_bytes = 0;
         chunks.push_front(CachedChunk { id, blocks, n_bytes });
         chunks.truncate(CHUNKS_MAX);
         chunks.retain(|chunk| {

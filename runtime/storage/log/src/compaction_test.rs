@@ -27,8 +27,10 @@ fn store(reader: &Reader, offsets: Range<u64>, mut key_at: impl FnMut(u64) -> u6
     let blocks = offsets.step_by(5).map(|first| {
         let mut builder = RecordsBuilder::with_capacity(0);
         for offset in first..first + 5 {
-            let (id, key) = (&offset.to_string(), key_at(offset).to_string());
-            let (key, payload) = (key.trim_start_matches('0').as_bytes(), &[7; 200]);
+            let id = &offset.to_string();
+            let key = key_at(offset).to_string();
+            let key = key.trim_start_matches('0').as_bytes();
+            let payload = &[7; 200];
             builder.push(&NewEvent { id, kind: "t.v1", key, time_ms: 5, headers: b"", payload });
         }
         let records =
@@ -45,7 +47,8 @@ fn step(compactor: &mut Compactor, reader: &Reader, horizon: u64) -> Result<bool
 
 /// Returns the number of steps.
 fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
-    let (mut compactor, mut n_steps) = (Compactor::default(), 0);
+    let mut compactor = Compactor::default();
+    let mut n_steps = 0;
     while step(&mut compactor, reader, horizon)? {
         n_steps += 1;
     }
@@ -54,7 +57,8 @@ fn compact(reader: &Reader, horizon: u64) -> Result<u32, ReadError> {
 
 /// The offsets that have events. Each event must have kept its place in the log.
 fn kept(reader: &Reader) -> Vec<u64> {
-    let (mut kept, mut next) = (Vec::new(), Offset::ZERO);
+    let mut kept = Vec::new();
+    let mut next = Offset::ZERO;
     while let Some(block) = reader.read(TOPIC, next, 1).unwrap().pop() {
         assert_eq!(block.offset_range.first, next);
         for (offset, event) in block.events() {
@@ -91,7 +95,8 @@ fn newest_keyless_and_unsettled_events_stay() {
 
 #[test]
 fn seek_during_a_pass_keeps_the_events_that_are_left() {
-    let (reader, mut compactor) = (three_files(&MemoryDisk::new()), Compactor::default());
+    let reader = three_files(&MemoryDisk::new());
+    let mut compactor = Compactor::default();
     while kept(&reader).len() == 60 {
         assert!(step(&mut compactor, &reader, 60).unwrap());
     }
@@ -103,8 +108,9 @@ fn seek_during_a_pass_keeps_the_events_that_are_left() {
 #[test]
 fn hundred_versions_of_each_key_take_little_more_than_the_newest() {
     const N_KEYS: u64 = 20;
-    let (reader, mut rng, mut newest) =
-        (open(&MemoryDisk::new()), SplitMix::new(1), BTreeMap::new());
+    let reader = open(&MemoryDisk::new());
+    let mut rng = SplitMix::new(1);
+    let mut newest = BTreeMap::new();
     for first in (0..100 * N_KEYS).step_by(50) {
         store(&reader, first..first + 50, |offset| {
             let key = 1 + rng.below(N_KEYS);
@@ -134,7 +140,7 @@ fn crash_at_every_change_of_a_compaction_leaves_valid_files() {
             let survivors = kept(&reader);
             if is_complete {
                 assert_eq!(survivors, KEPT);
-                return assert!(15 < n_changes);
+                return assert!(n_changes > 15);
             }
             assert!(KEPT.iter().all(|offset| survivors.contains(offset)));
             compact(&reader, 60).unwrap();

@@ -127,7 +127,8 @@ impl FailedReads {
         if !is_damage(error) {
             return;
         }
-        let (mut reads, error) = (lock(&self.reads), error.to_string());
+        let mut reads = lock(&self.reads);
+        let error = error.to_string();
         if reads.len() < READS_MAX && !reads.contains_key(&error) {
             tracing::error!(error, "a read has found damage");
             reads.insert(error, read);
@@ -162,9 +163,10 @@ impl FailedReads {
         }
         let text: String = lock(&self.reads).values().map(|read| format!("{read}\n")).collect();
         if saved.as_ref() != Some(&text) {
-            match text.is_empty() {
-                true => small_file::remove(disk, FILE).map(drop)?,
-                false => small_file::replace(disk, "", FILE, &[text.as_bytes()])?,
+            if text.is_empty() {
+                small_file::remove(disk, FILE).map(drop)?
+            } else {
+                small_file::replace(disk, "", FILE, &[text.as_bytes()])?
             }
             *saved = Some(text);
         }
@@ -208,14 +210,16 @@ mod tests {
     /// healthy.
     #[test]
     fn a_lack_of_resources_neither_begins_nor_ends_damage() {
-        let (failed, disk) = (FailedReads::default(), MemoryDisk::new());
+        let failed = FailedReads::default();
+        let disk = MemoryDisk::new();
         let read = Read::Checkpoint { index: LogIndex::new(7) };
         failed.add(read, &failure(Errno::MFILE));
         assert!(!failed.is_damaged());
         failed.add(read, &failure(Errno::IO));
         failed.recheck(&disk, |_| Err(failure(Errno::MFILE))).unwrap();
         assert!(failed.is_damaged());
-        let (offset, start) = (Offset::new(0), Offset::new(9));
+        let offset = Offset::new(0);
+        let start = Offset::new(9);
         failed.recheck(&disk, |_| Err(ReadError::Purged { offset, start })).unwrap();
         assert!(!failed.is_damaged());
         assert_eq!(disk.bytes(FILE), None);
@@ -223,7 +227,8 @@ mod tests {
 
     #[test]
     fn every_kind_of_read_can_be_saved() {
-        let (first, max_bytes) = (LogIndex::new(7), 9);
+        let first = LogIndex::new(7);
+        let max_bytes = 9;
         let events = Read::Events { topic: TopicId::new(3), from: Offset::new(5), max_bytes };
         let since = Read::StoredSince { topic: TopicId::new(3), since_ms: 5 };
         let name =

@@ -111,7 +111,9 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
     let numbers: Vec<u64> = names.iter().filter_map(|name| segment::number_of(name)).collect();
     let Some(IdentityFile { identity: known, known: reached, .. }) = identity else {
         check_fresh(disk)?;
-        let (used, spare, stale) = (Vec::new(), Vec::new(), Vec::new());
+        let used = Vec::new();
+        let spare = Vec::new();
+        let stale = Vec::new();
         return Ok(DirectoryScan { identity, used, log_end: None, spare, stale });
     };
     if let Some((&before, _)) =
@@ -128,7 +130,8 @@ pub(crate) fn scan(disk: &dyn Disk) -> Result<DirectoryScan, OpenError> {
     if let Some(file) = find_foreign(disk, known).map_err(listing)? {
         return Err(OpenError::ForeignFile { file });
     }
-    let (mut spare, mut stale) = (Vec::new(), Vec::new());
+    let mut spare = Vec::new();
+    let mut stale = Vec::new();
     let used = split_used(disk, segment_file, &mut spare, &mut stale)?;
     let log_end = match used.last() {
         Some(last) => Some(find_end(disk, last)?),
@@ -200,7 +203,8 @@ fn split_used(
             SegmentFile::Intact(segment) => segment,
             SegmentFile::Truncated => return Err(OpenError::MissingSegment { segment: number }),
             SegmentFile::BadHeader => {
-                let (position, why) = (Position::ZERO, "invalid header");
+                let position = Position::ZERO;
+                let why = "invalid header";
                 return Err(OpenError::Damaged { segment: number, position, why });
             }
         };
@@ -214,7 +218,8 @@ fn split_used(
     spare.reverse();
     for (before, after) in used.iter().zip(used.iter().skip(1)) {
         if before.segment.end() != after.segment.first {
-            let (segment, position) = (after.segment.number, after.segment.first);
+            let segment = after.segment.number;
+            let position = after.segment.first;
             let why = "it does not follow the previous segment";
             return Err(OpenError::Damaged { segment, position, why });
         }
@@ -283,8 +288,11 @@ fn find_end(disk: &dyn Disk, last: &UsedSegment) -> Result<LogEnd, OpenError> {
     let mut frames = frames(disk, *segment)?;
     let reading = || failed("reading", segment.number);
     let damaged = |position, why| OpenError::Damaged { segment: segment.number, position, why };
-    let (mut head, mut entries) = (head.clone(), SegmentEntries::default());
-    let (mut cut, mut mark, mut n_frames) = (segment.first_frame(), Position::ZERO, 0);
+    let mut head = head.clone();
+    let mut entries = SegmentEntries::default();
+    let mut cut = segment.first_frame();
+    let mut mark = Position::ZERO;
+    let mut n_frames = 0;
     while let Some(frame) = frames.read(cut).map_err(reading())? {
         if frame.header.durable > cut {
             return Err(damaged(cut, "a frame's durable mark is ahead of the frame"));
@@ -326,8 +334,10 @@ pub(crate) fn read_segment(
     let number = used.segment.number;
     let damaged = |position, why| OpenError::Damaged { segment: number, position, why };
     let mut frames = frames(disk, used.segment)?;
-    let (mut head, mut entries) = (used.head.clone(), SegmentEntries::default());
-    let (mut at, mut n_frames) = (used.segment.first_frame(), 0);
+    let mut head = used.head.clone();
+    let mut entries = SegmentEntries::default();
+    let mut at = used.segment.first_frame();
+    let mut n_frames = 0;
     while at < closed_at {
         let frame = frames.read(at).map_err(failed("reading", number))?;
         let frame = frame.ok_or(damaged(at, "invalid frame"))?;

@@ -105,7 +105,8 @@ impl Reader {
         max_bytes: usize,
     ) -> Result<Vec<Entry>, ReadError> {
         let mut frames = self.frames(segment, READ_STEP_BYTES)?;
-        let (mut entries, mut n_bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut n_bytes = 0;
         for &(index, term, position) in positions {
             let frame = frames.read(position).map_err(failed(segment.number))?;
             let is_it = frame.filter(|frame| {
@@ -153,7 +154,8 @@ impl Reader {
                     || !frames.is_zero_from(scan.end).map_err(failed(segment.number))?;
                 break;
             };
-            let (index, term) = (frame.header.index, frame.header.term);
+            let index = frame.header.index;
+            let term = frame.header.term;
             match frame.header.kind {
                 FrameKind::Entry => {
                     let at = (index, term);
@@ -189,7 +191,8 @@ mod tests {
 
     /// Reads all entries like a lagging follower, and compares their terms with the log.
     fn read_all(log: &Log, from: u64) -> Vec<(u64, u64)> {
-        let (mut next, mut found) = (index(from), Vec::new());
+        let mut next = index(from);
+        let mut found = Vec::new();
         while next <= log.last_index() {
             let entries = log.reader().read_entries(next, 10_000).unwrap();
             assert!(!entries.is_empty(), "nothing at {next}");

@@ -43,7 +43,7 @@ impl ErasureFilter {
 
     /// Whether the topic can have erased events.
     pub fn has_topic(&self, topic: TopicId) -> bool {
-        LogIndex::ZERO < self.through(topic)
+        self.through(topic) > LogIndex::ZERO
     }
 
     /// Whether the archive file at this path can have an erased key. It reads only the file's list of keys.
@@ -69,7 +69,8 @@ impl ErasureFilter {
         if !self.concerns(&block) {
             return vec![block];
         }
-        let (topic, index) = (block.offset_range.topic, block.index);
+        let topic = block.offset_range.topic;
+        let index = block.index;
         block.retain(|_, event| {
             let mut erasures = self.by_key_hash.get(&event.key_hash).into_iter().flatten();
             !erasures.any(|erasure| erasure.hides(topic, index, event))

@@ -178,9 +178,11 @@ fn unreadable_segment_is_a_typed_error_and_nothing_is_skipped() {
         writer.prepare().unwrap();
     }
     assert!(writer.durable().get() > 2 * SEGMENT);
-    let (reader, topic) = (log.reader(), TopicId::new(1));
+    let reader = log.reader();
+    let topic = TopicId::new(1);
     disk.plan(Fault::on(DiskCall::Read).of(&path(1)).within(8_192..20_000).for_ever());
-    let (mut n_read, mut n_failed) = (0, 0);
+    let mut n_read = 0;
+    let mut n_failed = 0;
     for offset in 0..2400 {
         match reader.read_disk(topic, Offset::new(offset), 1) {
             Ok(blocks) => {

@@ -162,7 +162,8 @@ mod tests {
     /// The file must keep its layout. Any other byte, length or format must be rejected.
     #[test]
     fn identity_has_its_golden_bytes_and_others_are_rejected() {
-        let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(3));
+        let cluster = ClusterId::new([7; 16]);
+        let node = NodeId::new(3);
         let identity = Identity { cluster, node, incarnation: Incarnation::new(5) };
         let known = KnownEnd { segment: 2, durable: Position::new(999) };
         let cut =

@@ -210,7 +210,8 @@ pub(crate) fn read_head(disk: &dyn Disk, segment: &Segment) -> io::Result<Option
 
 fn a_bytes(bytes: &[u8]) -> Option<usize> {
     let u32_at = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
-    let (n_runs, n_topics) = (u32_at(68)? as usize, u32_at(72)? as usize);
+    let n_runs = u32_at(68)? as usize;
+    let n_topics = u32_at(72)? as usize;
     Some(HEADER_BYTES + n_runs * RUN_BYTES + n_topics * TOPIC_BYTES)
 }
 
@@ -224,21 +225,29 @@ fn parse_head(segment: &Segment, bytes: Bytes) -> Result<IndexHead, Malformed> {
     if !is_ours || !is_of_segment {
         return Err(reader.malformed("it belongs to another segment"));
     }
-    let (first, max_index) = (LogIndex::new(reader.u64()?), LogIndex::new(reader.u64()?));
-    let (reset_index, reset_term) = (reader.u64()?, Term::new(reader.u64()?));
+    let first = LogIndex::new(reader.u64()?);
+    let max_index = LogIndex::new(reader.u64()?);
+    let reset_index = reader.u64()?;
+    let reset_term = Term::new(reader.u64()?);
     let reset = (reset_index != u64::MAX).then_some((LogIndex::new(reset_index), reset_term));
     let newest_ms = reader.u64()?;
-    let (n_entries, n_runs, n_topics) = (reader.u32()?, reader.u32()?, reader.u32()?);
-    let (n_sections, crc_b) = (reader.u32()?, reader.u32()?);
+    let n_entries = reader.u32()?;
+    let n_runs = reader.u32()?;
+    let n_topics = reader.u32()?;
+    let n_sections = reader.u32()?;
+    let crc_b = reader.u32()?;
     reader.u32()?;
     let mut runs = Vec::new();
     for _ in 0..n_runs {
         runs.push((LogIndex::new(reader.u64()?), Term::new(reader.u64()?)));
     }
-    let (mut topics, mut at) = (Vec::new(), a_bytes as u64);
+    let mut topics = Vec::new();
+    let mut at = a_bytes as u64;
     for _ in 0..n_topics {
-        let (topic, n_sections) = (TopicId::new(reader.u32()?), reader.u32()?);
-        let (first, end) = (Offset::new(reader.u64()?), Offset::new(reader.u64()?));
+        let topic = TopicId::new(reader.u32()?);
+        let n_sections = reader.u32()?;
+        let first = Offset::new(reader.u64()?);
+        let end = Offset::new(reader.u64()?);
         let newest_stored_ms = reader.u64()?;
         let list = SectionList { at, n_sections, crc: reader.u32()? };
         at += list.n_bytes() as u64;
@@ -372,7 +381,8 @@ mod tests {
         }
         let mut sections = SectionIndex::default();
         for (topic, first, newest_stored_ms) in [(2, 5, 9), (1, 0, 6), (2, 8, 7)] {
-            let (first, position) = (Offset::new(first), Position::new(0x1_1280));
+            let first = Offset::new(first);
+            let position = Position::new(0x1_1280);
             let section = SectionLocation {
                 first,
                 position,
@@ -392,7 +402,8 @@ mod tests {
 
     #[test]
     fn index_file_round_trips() {
-        let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
+        let disk = MemoryDisk::new();
+        let (closed, sections) = sample();
         write(&disk, &closed, &sections).unwrap();
         disk.crash();
         let head = read_head(&disk, &closed.segment).unwrap().unwrap();
@@ -412,7 +423,8 @@ mod tests {
 
     #[test]
     fn layout_has_its_golden_bytes() {
-        let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
+        let disk = MemoryDisk::new();
+        let (closed, sections) = sample();
         write(&disk, &closed, &sections).unwrap();
         let bytes = disk.bytes(&path(3)).unwrap();
         assert_eq!(bytes.len(), 88 + 2 * 16 + 2 * 36 + 3 * 56 + 3 * 8);
@@ -426,7 +438,8 @@ mod tests {
     /// Every changed byte must be detected.
     #[test]
     fn flipped_bytes_are_detected() {
-        let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
+        let disk = MemoryDisk::new();
+        let (closed, sections) = sample();
         write(&disk, &closed, &sections).unwrap();
         let bytes = disk.bytes(&path(3)).unwrap();
         for (at, &byte) in bytes.iter().enumerate() {
@@ -443,11 +456,13 @@ mod tests {
     /// Invalid contents with matching crcs must be rejected, so that the file is rebuilt.
     #[test]
     fn invalid_contents_with_matching_crcs_are_rejected() {
-        let (disk, (closed, sections)) = (MemoryDisk::new(), sample());
+        let disk = MemoryDisk::new();
+        let (closed, sections) = sample();
         write(&disk, &closed, &sections).unwrap();
         let whole = disk.bytes(&path(3)).unwrap();
         let a_bytes = 88 + 2 * 16 + 2 * 36;
-        let (section, entry) = (a_bytes, a_bytes + 3 * 56);
+        let section = a_bytes;
+        let entry = a_bytes + 3 * 56;
         let invalid: [(usize, &[u8]); 9] = [
             (24, &[0xff; 8]),        // first index
             (32, &[0; 8]),           // highest index, below the last entry

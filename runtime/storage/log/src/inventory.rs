@@ -39,7 +39,8 @@ impl Reader {
     }
 
     fn find_wrong_file(&self) -> io::Result<Option<(String, &'static str)>> {
-        let (disk, owner) = (self.disk(), self.shared.owner);
+        let disk = self.disk();
+        let owner = self.shared.owner;
         let wrong_identity = |why| Ok(Some((identity::FILE.to_owned(), why)));
         match Identity::read(disk) {
             Ok(Some(found)) if (found.cluster, found.node) == (owner.cluster, owner.node) => {}
@@ -69,7 +70,8 @@ impl Reader {
 
     /// A file counts only if it is needed before and after the listing, because files come and go meanwhile.
     fn find_missing(&self) -> io::Result<Option<String>> {
-        let (mut missing, purged) = (self.needed_files(), self.shared.purged());
+        let mut missing = self.needed_files();
+        let purged = self.shared.purged();
         for dir in [segment::DIR, archive_index::DIR] {
             for name in self.disk().list(dir)? {
                 missing.remove(&format!("{dir}/{name}"));

@@ -343,7 +343,8 @@ impl Log {
     /// If the entry is not persisted.
     pub fn accepted(&mut self, accepted: &Accepted, stored_ms: u64) {
         // A run between duplicates is a copy, and a compressed section keeps its events once they are read.
-        let (records, is_run) = (&accepted.records, accepted.records.stored() != accepted.stored);
+        let records = &accepted.records;
+        let is_run = accepted.records.stored() != accepted.stored;
         let extra_bytes = if is_run { records.n_bytes() } else { records.decompressed_bytes() };
         self.count_block(accepted.index, extra_bytes);
         let position = self.position(accepted.index).expect("only persisted entries are applied");

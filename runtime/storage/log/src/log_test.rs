@@ -92,7 +92,8 @@ fn tail_is_limited_but_keeps_unapplied_entries() {
 /// Entries with single small events need more memory for their bookkeeping than for their data.
 #[test]
 fn the_limit_of_the_tail_covers_the_overhead_of_small_entries() {
-    let (disk, mut model) = (MemoryDisk::new(), Model::default());
+    let disk = MemoryDisk::new();
+    let mut model = Model::default();
     let options = LogOptions { tail_bytes_max: 8192, ..LogOptions::small(SEGMENT) };
     let OpenedLog { mut log, mut writer, .. } = start_with(&disk, options).unwrap();
     let entries: Vec<Entry> = (1..=60).map(|number| events(number, &[(1, 1), (2, 1)])).collect();
@@ -112,7 +113,8 @@ fn reads_are_limited_and_contain_the_requested_event() {
     let disk = MemoryDisk::new();
     let (mut model, mut log, mut writer) = Model::resume(&disk);
     publish(&mut model, &mut log, &mut writer, 20);
-    let (topic, reader) = (TopicId::new(1), log.reader());
+    let topic = TopicId::new(1);
+    let reader = log.reader();
     let blocks = reader.read_disk(topic, Offset::new(7), 1).unwrap();
     assert_eq!(blocks.len(), 1);
     assert_eq!(blocks[0].offset_range.first, Offset::new(5));
@@ -383,8 +385,9 @@ fn shortage_ends_only_with_all_segments_prepared() {
         }
         seen
     };
-    let (delivery_paused, publish_paused, available) =
-        (DiskSpace::DeliveryPaused, DiskSpace::PublishPaused, DiskSpace::Available);
+    let delivery_paused = DiskSpace::DeliveryPaused;
+    let publish_paused = DiskSpace::PublishPaused;
+    let available = DiskSpace::Available;
     disk.set_free_bytes(SEGMENT / 2);
     assert_eq!(
         space_after_try(&mut writer),

@@ -122,10 +122,8 @@ fn remove(number: u64, shared: &Shared) -> Result<MaintenanceResult, WriteError>
     // A start removes an index file without its segment, but would report a missing index file.
     for path in [segment::path(number), index] {
         let removed = small_file::remove(disk, &path);
-        let synced = removed.and_then(|was_there| match was_there {
-            true => disk.sync_dir(segment::DIR),
-            false => Ok(()),
-        });
+        let synced = removed
+            .and_then(|was_there| if was_there { disk.sync_dir(segment::DIR) } else { Ok(()) });
         synced.map_err(|source| WriteError::Io { what: format!("removing {path}"), source })?;
     }
     Ok(MaintenanceResult::Removed)

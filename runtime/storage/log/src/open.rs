@@ -102,7 +102,9 @@ pub fn open_read_only(disk: Arc<dyn Disk>) -> Result<ReadOnlyLog, OpenError> {
     let plan = plan_recovery(&*disk, &scan.used, &log_end)?;
     let (log, replay, checkpoint, _) =
         load(&disk, &LogOptions::default(), &file, (&scan, &log_end), plan)?;
-    let (identity, hard_state, is_torn) = (file.identity, log_end.head.hard_state, log_end.is_torn);
+    let identity = file.identity;
+    let hard_state = log_end.head.hard_state;
+    let is_torn = log_end.is_torn;
     Ok(ReadOnlyLog { identity, log, checkpoint, hard_state, replay, is_torn, halt_reason })
 }
 
@@ -152,7 +154,8 @@ fn write_identity(disk: &dyn Disk, file: &IdentityFile) -> Result<(), OpenError>
 
 /// Records that the end of the log is about to be cut off. Afterwards the log shows no trace of it.
 fn record_cut(disk: &dyn Disk, file: &mut IdentityFile, log_end: &LogEnd) -> Result<(), OpenError> {
-    let (last, incarnation) = (log_end.head.last.0, next_incarnation(file.identity).incarnation);
+    let last = log_end.head.last.0;
+    let incarnation = next_incarnation(file.identity).incarnation;
     tracing::warn!(
         last_entry = %last,
         position = %log_end.cut,
@@ -168,7 +171,8 @@ fn record_start(
     file: &mut IdentityFile,
     known: KnownEnd,
 ) -> Result<Identity, OpenError> {
-    (file.identity, file.known) = (next_incarnation(file.identity), known);
+    file.identity = next_incarnation(file.identity);
+    file.known = known;
     write_identity(disk, file).map(|()| file.identity)
 }
 
@@ -292,7 +296,8 @@ fn reopen(
     let (log, replay, checkpoint, retained) =
         load(&disk, options, &identity_file, (scan, &log_end), plan)?;
     let LogEnd { mut head, entries, cut, .. } = log_end;
-    let (hard_state, purged) = (head.hard_state, head.purged);
+    let hard_state = head.hard_state;
+    let purged = head.purged;
     head.incarnation = identity.incarnation;
     let writer = Writer::new(WriterStart {
         shared: log.reader().shared,
@@ -324,9 +329,11 @@ fn load(
     shared.events().archive = ArchiveIndex::read(&**disk, shared.owner.cluster)
         .map_err(io_failed("listing the archive"))?;
     let segments: Vec<Segment> = scan.used.iter().map(|used| used.segment).collect();
-    let (mut retained, mut closed) = (VecDeque::new(), VecDeque::new());
+    let mut retained = VecDeque::new();
+    let mut closed = VecDeque::new();
     for (segment, earlier) in segments.iter().zip(earlier) {
-        let (number, size) = (segment.number, segment.size);
+        let number = segment.number;
+        let size = segment.size;
         let max_index =
             if log_end.is_replaced(segment) { LogIndex::ZERO } else { earlier.max_index() };
         retained.push_back(RetainedSegment { number, size, max_index });
@@ -343,7 +350,8 @@ fn load(
     let last = *segments.last().expect("a log with an end has a last segment");
     shared.events().index.add_segment(last, start.local.remove(&last.number).unwrap_or_default());
 
-    let (purged, entries) = (log_end.head.purged.0, Arc::new(entries));
+    let purged = log_end.head.purged.0;
+    let entries = Arc::new(entries);
     let applied = start.checkpoint.as_ref().map_or(purged, |checkpoint| checkpoint.index);
     let log = Log::new(LogStart {
         shared,

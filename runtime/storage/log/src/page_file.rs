@@ -181,7 +181,8 @@ impl PageFile {
                 Ok(())
             };
             self.with_checksums(first / GROUP_PAGES, verify_run).map_err(failed)??;
-            (buffer, first) = (rest, first + n_in_group);
+            buffer = rest;
+            first = first + n_in_group;
         }
         Ok(())
     }
@@ -274,7 +275,8 @@ mod tests {
 
     #[test]
     fn groups_that_share_a_slot_of_the_cache_keep_their_checksums() {
-        let ((_, file), far) = (new_file(), CACHED_GROUPS as u64 * GROUP_PAGES);
+        let (_, file) = new_file();
+        let far = CACHED_GROUPS as u64 * GROUP_PAGES;
         let pages = [(1, 1), (far + 1, 2), (2, 3), (far + 2, 4)];
         for (number, byte) in pages {
             write(&file, number..number + 1, byte).unwrap();

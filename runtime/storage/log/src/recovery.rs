@@ -101,7 +101,8 @@ pub(crate) fn plan_recovery(
     used: &[UsedSegment],
     log_end: &LogEnd,
 ) -> Result<RecoveryPlan, OpenError> {
-    let (purged, last) = (log_end.head.purged, log_end.head.last);
+    let purged = log_end.head.purged;
+    let last = log_end.head.last;
     check_first(used, log_end)?;
     let commit = log_end.head.hard_state.commit;
     if last.0 < commit {
@@ -189,8 +190,10 @@ fn find_start(
     earlier: &[EarlierSegment],
     log_end: &LogEnd,
 ) -> Result<RecoveryStart, OpenError> {
-    let (purged, last) = (log_end.head.purged.0, log_end.head.last.0);
-    let (mut unindexed, mut damaged) = (None, Vec::new());
+    let purged = log_end.head.purged.0;
+    let last = log_end.head.last.0;
+    let mut unindexed = None;
+    let mut damaged = Vec::new();
     for (index, origin) in checkpoint::list(disk).map_err(io_error("listing checkpoints"))? {
         // A received snapshot is only valid with its Reset frame, which purges the log up to it.
         let is_pending = origin == Origin::Installed && purged < index;
@@ -293,7 +296,8 @@ fn entries_after(
         entries.extend(later.map(|(_, term, position)| (term, position)));
     }
     if from.plus(entries.len() as u64) != log_end.head.last.0 {
-        let (last, what) = (log_end.head.last.0, "the list of entries");
+        let last = log_end.head.last.0;
+        let what = "the list of entries";
         let index = from.plus(entries.len() as u64);
         return Err(OpenError::LogTooShort { last, what, index });
     }

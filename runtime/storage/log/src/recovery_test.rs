@@ -399,7 +399,9 @@ fn checkpoint_that_a_start_found_survives_a_power_failure() {
     for n_changes in 0..8 {
         let disk = MemoryDisk::new();
         log_of(&disk, &[9]);
-        let (consensus, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
+        let consensus = b"m".to_vec();
+        let state = b"s".to_vec();
+        let local = Vec::new();
         let checkpoint = Checkpoint { index: index(5), term: term(1), consensus, state, local };
         disk.fail_after(n_changes);
         let is_whole = checkpoint::write(&disk, &checkpoint).is_ok();
@@ -424,7 +426,9 @@ fn checkpoint_keeps_the_partial_snapshot_of_a_newer_entry() {
     for number in [3, 9] {
         disk.put(&half(number), 0, b"half");
     }
-    let (consensus, state, local) = (b"m".to_vec(), b"s".to_vec(), Vec::new());
+    let consensus = b"m".to_vec();
+    let state = b"s".to_vec();
+    let local = Vec::new();
     let checkpoint = Checkpoint { index: index(5), term: term(2), consensus, state, local };
     checkpoint::write(&disk, &checkpoint).unwrap();
     assert_eq!([3, 9].map(|number| disk.bytes(&half(number)).is_some()), [false, true]);
@@ -476,8 +480,10 @@ fn reset_beyond_the_end_survives_a_crash() {
     let open = (last + 1..last + 150).map(|number| plain(number, 1, BODY)).collect();
     writer.prepare().unwrap();
     write(&mut log, &mut writer, open, None).unwrap();
-    let (index, state) = (index(last + 1), b"s".to_vec());
-    let (consensus, local) = (Vec::new(), Vec::new());
+    let index = index(last + 1);
+    let state = b"s".to_vec();
+    let consensus = Vec::new();
+    let local = Vec::new();
     let snapshot = Checkpoint { index, term: term(2), consensus, state, local };
     let digest = checkpoint::write_installed(&disk, &snapshot).unwrap();
     let reset = log.reset(index, term(2), digest);
@@ -514,7 +520,8 @@ fn entry_replaces_all_from_its_index_on() {
 
 #[test]
 fn foreign_segment_is_refused() {
-    let (disk, other) = (MemoryDisk::new(), MemoryDisk::new());
+    let disk = MemoryDisk::new();
+    let other = MemoryDisk::new();
     log_over_segments(&disk, 1);
     let stranger = Identity { node: NodeId::new(2), ..identity() };
     crate::open::open(std::sync::Arc::new(other.clone()), LogOptions::small(SEGMENT), stranger)

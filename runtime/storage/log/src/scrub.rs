@@ -98,7 +98,7 @@ impl Scrubber {
         if self.steps.is_empty() {
             self.finished_ms = Some(wall_ms);
             self.save("")?;
-        } else if SAVE_EVERY_BYTES <= self.unsaved_bytes {
+        } else if self.unsaved_bytes >= SAVE_EVERY_BYTES {
             self.save(&step.to_string())?;
         }
         Ok(n_bytes.max(STEP_BYTES_MIN))

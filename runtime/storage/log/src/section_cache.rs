@@ -31,7 +31,7 @@ impl SectionCache {
             return;
         }
         self.n_bytes += memory_bytes(&list);
-        while BYTES_MAX < self.n_bytes
+        while self.n_bytes > BYTES_MAX
             && let Some(oldest) = self.oldest_first.pop_front()
         {
             self.n_bytes -= self.lists.remove(&oldest).map_or(0, |list| memory_bytes(&list));

@@ -72,8 +72,10 @@ impl SectionLocation {
         let mut sections = Vec::with_capacity(n_sections.min(reader.n_left() / SECTION_BYTES));
         let mut newest_stored_ms = 0;
         for _ in 0..n_sections {
-            let (first, position) = (Offset::new(reader.u64()?), Position::new(reader.u64()?));
-            let (index, stored_ms) = (LogIndex::new(reader.u64()?), reader.u64()?);
+            let first = Offset::new(reader.u64()?);
+            let position = Position::new(reader.u64()?);
+            let index = LogIndex::new(reader.u64()?);
+            let stored_ms = reader.u64()?;
             newest_stored_ms = stored_ms.max(newest_stored_ms);
             sections.push(Self {
                 first,

@@ -41,7 +41,8 @@ pub(crate) fn read_blocks(
             let [from, to] = [section.in_file.start, section.in_file.end]
                 .map(|at| bytes.len().min((at - start) as usize));
             section.add_blocks(topic, bytes.slice(from..to), &mut blocks).map_err(|malformed| {
-                let (position, why) = (section.location.position, malformed.why);
+                let position = section.location.position;
+                let why = malformed.why;
                 ReadError::Damaged { segment: segment.number, position, why }
             })?;
         }
@@ -136,7 +137,8 @@ mod tests {
     fn stored() -> (MemoryDisk, Records) {
         let mut builder = RecordsBuilder::with_capacity(0);
         (0..6).for_each(|id| builder.push(&NewEvent { id: &id.to_string(), ..EVENT }));
-        let (disk, section) = (MemoryDisk::new(), builder.finish_compressed(TOPIC));
+        let disk = MemoryDisk::new();
+        let section = builder.finish_compressed(TOPIC);
         disk.create(PATH).unwrap();
         disk.put(PATH, FRAME_HEADER_BYTES as u64, &section);
         let records = Records::parse(section).unwrap();
@@ -150,7 +152,9 @@ mod tests {
         whole: &Records,
         runs: &[(u32, u32)],
     ) -> Result<Vec<Block>, ReadError> {
-        let (position, cluster, node) = (Position::new(0), ClusterId::new([5; 16]), NodeId::new(1));
+        let position = Position::new(0);
+        let cluster = ClusterId::new([5; 16]);
+        let node = NodeId::new(1);
         let segment = Segment {
             number: 0,
             first: position,

@@ -156,7 +156,8 @@ impl Segment {
     ) -> io::Result<Arc<dyn File>> {
         let file = disk.create(path)?;
         let is_allocated = file.allocate(self.size)?;
-        let (mut done, mut synced) = (0, 0);
+        let mut done = 0;
+        let mut synced = 0;
         while done < self.size {
             let speed = throttle.speed(done, self.size)?;
             let step = match speed {
@@ -167,7 +168,7 @@ impl Segment {
             let end = self.size.min(done + step);
             zero(&*file, done, end)?;
             done = end;
-            if done < self.size && FILL_SYNC_BYTES <= done - synced {
+            if done < self.size && done - synced >= FILL_SYNC_BYTES {
                 file.sync()?;
                 synced = done;
             }

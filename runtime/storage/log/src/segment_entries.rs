@@ -113,8 +113,9 @@ pub(crate) fn add_frame(
     entries: &mut SegmentEntries,
     frame: &Frame,
 ) -> Result<(), &'static str> {
-    let (index, term) = (frame.header.index, frame.header.term);
-    if INDEX_MAX < index {
+    let index = frame.header.index;
+    let term = frame.header.term;
+    if index > INDEX_MAX {
         return Err("a frame with an invalid index");
     }
     match frame.header.kind {

@@ -109,7 +109,8 @@ impl SegmentWriter {
         }
         let NewFrame { kind, flags, term, index, body } = frame;
         let body_bytes = u32::try_from(body.len()).expect("callers limit the size of a frame");
-        let (shard, durable) = (ShardId::new(0), self.durable);
+        let shard = ShardId::new(0);
+        let durable = self.durable;
         let header = FrameHeader { kind, flags, shard, term, index, durable, body_bytes };
         let header = header.encode(self.segment.salt, &body);
         self.pending.push(PositionedFrame { header, body });

@@ -162,7 +162,7 @@ impl Shared {
 
     pub(crate) fn space(&self) -> DiskSpace {
         match self.space.load(Ordering::Relaxed) {
-            0 if 0 < self.spare.n_bytes() => DiskSpace::Available,
+            0 if self.spare.n_bytes() > 0 => DiskSpace::Available,
             0 | 1 => DiskSpace::PublishPaused,
             _ => DiskSpace::DeliveryPaused,
         }

@@ -71,7 +71,7 @@ impl SpareSpace {
         }
         if drop_ballast_if_needed(disk, self.free.load(Relaxed)) {
             self.has_ballast.store(false, Relaxed);
-        } else if 2 * BALLAST_BYTES < self.n_bytes() && !self.has_ballast.load(Relaxed) {
+        } else if self.n_bytes() > 2 * BALLAST_BYTES && !self.has_ballast.load(Relaxed) {
             let created = disk.create(BALLAST_FILE).and_then(|file| file.allocate(BALLAST_BYTES));
             self.has_ballast.store(created.is_ok(), Relaxed);
         }

@@ -90,7 +90,9 @@ pub(crate) fn events(number: u64, topics: &[(u32, usize)]) -> Entry {
         for event in 0..n_events {
             let id = format!("{number}-{topic}-{event}");
             let payload = id.as_bytes();
-            let (kind, key, headers) = ("t.v1", &b"k"[..], &b""[..]);
+            let kind = "t.v1";
+            let key = &b"k"[..];
+            let headers = &b""[..];
             records.push(&NewEvent { id: &id, kind, key, time_ms: 5, headers, payload });
         }
         let sequence = Sequence::new(number);
@@ -124,7 +126,8 @@ impl Model {
                     n_events: records.n_events,
                 };
                 ids.extend(records.events().map(|event| event.unwrap().id().to_owned()));
-                let (at, stored) = (section.at, records.stored());
+                let at = section.at;
+                let stored = records.stored();
                 self.places.insert((offset_range.topic, offset_range.first), (entry.index, at));
                 let accepted = Accepted {
                     offset_range,

@@ -96,7 +96,9 @@ pub(crate) fn spawn(
         }
     })?;
     let thread = Builder::new().name("tidings-log".to_owned()).spawn(move || {
-        let (jobs, retry_at, is_stopping) = (VecDeque::new(), None, false);
+        let jobs = VecDeque::new();
+        let retry_at = None;
+        let is_stopping = false;
         let mut queue = Queue { messages, jobs, retry_at, is_stopping };
         if let Err(error) = fail_on_panic(|| drive(&mut writer, &mut queue, &tasks, &on_persisted))
         {

@@ -25,7 +25,8 @@ impl Reader {
     /// segment has one. The first call for a segment also verifies its header and its index file.
     pub(crate) fn verify_frames(&self, from: Position) -> Result<Option<Position>, ReadError> {
         let Some(segment) = self.shared.events().index.segment_at(from) else { return Ok(None) };
-        let (number, end) = (segment.number, self.end_of_frames(&segment)?);
+        let number = segment.number;
+        let end = self.end_of_frames(&segment)?;
         let damaged = |position, why| ReadError::Damaged { segment: number, position, why };
         let mut frames = self.frames(&segment, SCAN_STEP_BYTES)?;
         if from == segment.first_frame() {
@@ -99,7 +100,8 @@ impl Reader {
     /// Names the first missing events.
     pub fn verify_retained(&self, topic: TopicId, offsets: Range<Offset>) -> Result<(), ReadError> {
         let events = self.shared.events();
-        let (start, end) = (offsets.start.max(events.archive.starts.of(topic)), offsets.end);
+        let start = offsets.start.max(events.archive.starts.of(topic));
+        let end = offsets.end;
         let first = events.archive.files.first_missing(topic, start);
         let end = events.index.next_start(topic, None).map_or(end, |in_log| in_log.min(end));
         if end <= first {

@@ -97,7 +97,8 @@ impl Reader {
     /// Goes by the directory, because a write that has failed can leave a file that the archive does not know.
     fn remove_unused_archive_files(&self) -> io::Result<()> {
         let _writing = self.shared.archive_writer();
-        let (disk, cluster) = (self.disk(), self.cluster());
+        let disk = self.disk();
+        let cluster = self.cluster();
         let used = self.archive().files().into_iter();
         let used: BTreeSet<_> = used.map(|name| archive_index::file_name(cluster, name)).collect();
         let prefix = archive_index::file_name(cluster, "");

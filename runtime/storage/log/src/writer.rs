@@ -113,7 +113,8 @@ impl Writer {
         };
         writer.drop_purged();
         // Otherwise a node would accept entries until its first attempt to prepare a segment.
-        let (options, log_bytes) = (&writer.options, writer.log_bytes());
+        let options = &writer.options;
+        let log_bytes = writer.log_bytes();
         let needed = options.next_segment_bytes(log_bytes) + options.reserved_bytes(log_bytes);
         writer.is_full =
             writer.prepared.is_empty() && check_free_space(&*writer.shared.disk, needed).is_err();
@@ -146,7 +147,8 @@ impl Writer {
         let &WriteJob { id: last, version, .. } =
             jobs.last().expect("a batch has at least one job");
         if self.identity.version < version {
-            (self.identity.version, self.known_segment) = (version, None);
+            self.identity.version = version;
+            self.known_segment = None;
         }
         let is_tail_recovered = jobs.iter().any(|job| job.is_tail_recovered);
         let is_roll = jobs.iter().any(|job| job.is_roll);
@@ -236,7 +238,9 @@ impl Writer {
         let (next, file) = self.prepared.pop_front().ok_or(WriteError::StorageFull)?;
         let segment = *self.writer.segment();
         let entries = std::mem::take(&mut self.segment_entries);
-        let (number, size, max_index) = (segment.number, segment.size, entries.max_index);
+        let number = segment.number;
+        let size = segment.size;
+        let max_index = entries.max_index;
         self.retained.push_back(RetainedSegment { number, size, max_index });
         self.closed.push(ClosedSegment { segment, entries });
         self.shared.events().index.add_segment(next, SectionIndex::default());
@@ -268,7 +272,8 @@ impl Writer {
 
     /// Records the durable end of the log in IDENTITY.
     fn record_end(&mut self) -> Result<(), WriteError> {
-        let (segment, durable) = (self.writer.segment().number, self.writer.durable());
+        let segment = self.writer.segment().number;
+        let durable = self.writer.durable();
         self.identity.known = KnownEnd { segment, durable };
         self.known_segment = Some(segment);
         match self.identity.write(&*self.shared.disk) {
@@ -321,7 +326,8 @@ impl Writer {
         let may_prepare = !(self.is_full && self.has_to_wait);
         let needs_segment = self.needs_segment || self.prepared.len() < SEGMENTS_PREPARED;
         if needs_segment && !self.is_preparing && may_prepare {
-            (self.is_preparing, self.needs_segment) = (true, false);
+            self.is_preparing = true;
+            self.needs_segment = false;
             let before = self.prepared.back().map_or(self.writer.segment(), |(segment, _)| segment);
             let stamp = self.shared.disk.stamp();
             let segment = Segment {
@@ -372,7 +378,10 @@ impl Writer {
             }
             MaintenanceResult::Later => self.has_to_wait = true,
             // There may be space for a segment now.
-            MaintenanceResult::Removed => (self.is_removing, self.has_to_wait) = (false, false),
+            MaintenanceResult::Removed => {
+                self.is_removing = false;
+                self.has_to_wait = false;
+            }
             MaintenanceResult::Done => {}
         }
         self.measure_space();

@@ -42,7 +42,7 @@ pub(crate) fn has_disk_space(proposal: &Proposal, space: DiskSpace, n_left: u64)
         || match need(proposal) {
             Need::Growth => false,
             Need::Delivery | Need::DeadLetter => space == DiskSpace::PublishPaused,
-            Need::Control => space == DiskSpace::PublishPaused || LAST_LOG_BYTES < n_left,
+            Need::Control => space == DiskSpace::PublishPaused || n_left > LAST_LOG_BYTES,
             Need::Relief => true,
         }
 }
@@ -213,7 +213,8 @@ mod tests {
         assert_eq!(admitted(proposal(SectionKind::Records, vec![1])), [false, false]);
         assert_eq!(admitted(proposal(SectionKind::Acks, vec![1])), [true, false]);
         assert_eq!((admitted(row(1, 9)), admitted(row(1, 0))), ([true, false], [true, true]));
-        let (group, read_at) = (GroupId::new(1), LogIndex::ZERO);
+        let group = GroupId::new(1);
+        let read_at = LogIndex::ZERO;
         let name = CredentialName::new("ledger").unwrap();
         for command in [
             Command::ChangeCredential { name, change: CredentialChange::Revoke },

@@ -94,7 +94,8 @@ impl ArchiveSchedule {
         self.compact_at = now + COMPACTION_CHECK_INTERVAL;
         let horizons = horizons();
         if horizons.is_empty() {
-            (self.compactor, self.compacted) = (None, None);
+            self.compactor = None;
+            self.compacted = None;
             return None;
         }
         self.is_running = self.compacted.replace(horizons.clone()).as_ref() != Some(&horizons);
@@ -111,7 +112,8 @@ impl ArchiveSchedule {
         has_worked: Option<bool>,
         now: Duration,
     ) {
-        (self.is_running, self.compactor) = (false, Some(compactor));
+        self.is_running = false;
+        self.compactor = Some(compactor);
         self.compact_at = match has_worked {
             Some(false) => return,
             Some(true) => now,

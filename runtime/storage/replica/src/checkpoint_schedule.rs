@@ -98,8 +98,8 @@ impl CheckpointSchedule {
         if now < self.paused_until {
             return false;
         }
-        let is_old = CHECKPOINT_INTERVAL <= now.saturating_sub(self.made_at);
-        self.is_proposed = is_old || CHECKPOINT_EVERY_BYTES <= n_bytes;
+        let is_old = now.saturating_sub(self.made_at) >= CHECKPOINT_INTERVAL;
+        self.is_proposed = is_old || n_bytes >= CHECKPOINT_EVERY_BYTES;
         self.is_proposed
     }
 

@@ -192,11 +192,15 @@ mod tests {
         const HOUR_MS: u64 = 3_600_000;
         let wall = |second: u64| 10 * HOUR_MS + second * 1_000 + second % 3 * HOUR_MS - HOUR_MS;
         for n_silent in [54 * 60, 67 * 60] {
-            let (mut clock, mut state) = (leading(0, now(0, wall(0))), StateMachine::new());
+            let mut clock = leading(0, now(0, wall(0)));
+            let mut state = StateMachine::new();
             let mut send = |ts_ms, sequence| {
                 let topic = Command::CreateTopic { name: TopicName::new("t").unwrap() };
                 let mut records = RecordsBuilder::with_capacity(0);
-                let (id, kind, key, payload) = ("e", "t.v1", b"".as_slice(), b"".as_slice());
+                let id = "e";
+                let kind = "t.v1";
+                let key = b"".as_slice();
+                let payload = b"".as_slice();
                 records.push(&NewEvent { id, kind, key, time_ms: 0, headers: b"", payload });
                 let producer = ProducerId::new([1; 16]);
                 let records = records.finish(TopicId::new(1), producer, Sequence::new(sequence));
@@ -231,26 +235,27 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever wall time does, cluster time moves by 0.9 to 1.1 of the monotonic time.
-        #[test]
-        fn rate_keeps_within_ten_percent(
-            start in 0_u64..1 << 42,
-            steps in prop::collection::vec((0_u64..5_000, any::<u64>(), any::<bool>()), 1..50),
-        ) {
-            let mut clock = leading(start, now(0, 1 << 41));
-            let (mut mono, mut last) = (0, clock.read(now(0, 1 << 41)));
-            for (elapsed, wall, moves_anchor) in steps {
-                mono += elapsed;
-                let at = now(mono, wall);
-                if moves_anchor {
-                    clock.set_leader(wall % 3 > 0, at);
+            /// Whatever wall time does, cluster time moves by 0.9 to 1.1 of the monotonic time.
+            #[test]
+            fn rate_keeps_within_ten_percent(
+                start in 0_u64..1 << 42,
+                steps in prop::collection::vec((0_u64..5_000, any::<u64>(), any::<bool>()), 1..50),
+            ) {
+                let mut clock = leading(start, now(0, 1 << 41));
+                let mut mono = 0;
+    let mut last = clock.read(now(0, 1 << 41));
+                for (elapsed, wall, moves_anchor) in steps {
+                    mono += elapsed;
+                    let at = now(mono, wall);
+                    if moves_anchor {
+                        clock.set_leader(wall % 3 > 0, at);
+                    }
+                    let time = clock.read(at);
+                    // Two microseconds of slack: each anchor rounds down once.
+                    prop_assert!(last + elapsed * 900 <= time + 2, "{last} {elapsed} {time}");
+                    prop_assert!(time <= last + elapsed * 1_100 + 2, "{last} {elapsed} {time}");
+                    last = time;
                 }
-                let time = clock.read(at);
-                // Two microseconds of slack: each anchor rounds down once.
-                prop_assert!(last + elapsed * 900 <= time + 2, "{last} {elapsed} {time}");
-                prop_assert!(time <= last + elapsed * 1_100 + 2, "{last} {elapsed} {time}");
-                last = time;
             }
         }
-    }
 }

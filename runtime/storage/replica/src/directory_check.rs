@@ -15,7 +15,8 @@ use crate::open::{OpenError, RecoveredLog, open};
 /// If a start would refuse the directory, a file is missing, or the store is damaged.
 pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
     let ReadOnlyLog { identity, log, checkpoint, hard_state, replay, .. } = stopped;
-    let (reader, purged) = (log.reader(), log.purged());
+    let reader = log.reader();
+    let purged = log.purged();
     let is_snapshot = checkpoint.as_ref().is_some_and(|it| it.local.is_empty());
     let hard_state = HardState { commit: log.last_index(), ..hard_state };
     let store = Store::open_read_only(reader.clone())?;
@@ -23,7 +24,8 @@ pub fn check_directory(stopped: ReadOnlyLog) -> Result<(), OpenError> {
     let (storage, applier) = open(identity.node, recovered, &store)?;
     store.scrub(Bytes::new(), usize::MAX)?;
     reader.check_inventory().map_err(OpenError::Incomplete)?;
-    let (state, (index, _)) = (applier.state(), store.newest());
+    let state = applier.state();
+    let (index, _) = store.newest();
     let is_store_ahead = state.applied() < index;
     // The rows and the events that a follower fetches with a snapshot may belong to entries that it still lacks.
     // It has these rows before it has the snapshot, and may write its own checkpoint before it has these entries.

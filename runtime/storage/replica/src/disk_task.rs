@@ -42,8 +42,8 @@ impl DiskTask {
                 (Input::StoreFlushed { is_ok: flushed.is_ok() }, Some(Written::Store(flushed)))
             }
             Self::WriteSnapshot { checkpoint: snapshot } => {
-                let (index, written) =
-                    (snapshot.index, checkpoint::write_installed(disk, &snapshot));
+                let index = snapshot.index;
+                let written = checkpoint::write_installed(disk, &snapshot);
                 let input = match written {
                     Ok(digest) => Input::SnapshotWritten { index, digest },
                     Err(_) => Input::SnapshotFailed { index },

@@ -32,7 +32,8 @@ impl ElectionTimeouts {
     }
 
     pub(crate) fn redraw(&mut self) {
-        let (min, end) = (self.timeouts.election_ticks_min(), self.timeouts.election_ticks_end());
+        let min = self.timeouts.election_ticks_min();
+        let end = self.timeouts.election_ticks_end();
         let above = self.rng.below((end - min) as u64);
         self.n_ticks =
             min + usize::try_from(above).expect("an election timeout has a few dozen ticks");

@@ -49,7 +49,7 @@ impl EventFetch {
             let first = archive.first_missing(*topic, events.start);
             let is_file_complete = first != events.start
                 || events.is_empty()
-                || ARCHIVE_FILE_BYTES <= self.blocks_bytes;
+                || self.blocks_bytes >= ARCHIVE_FILE_BYTES;
             if is_file_complete && !self.blocks.is_empty() {
                 self.blocks_bytes = 0;
                 return Some(FetchStep::Store(std::mem::take(&mut self.blocks)));
@@ -94,7 +94,8 @@ impl EventFetch {
             return false;
         };
         events.start = start;
-        (self.blocks, self.blocks_bytes) = (Vec::new(), 0);
+        self.blocks = Vec::new();
+        self.blocks_bytes = 0;
         true
     }
 }

@@ -46,7 +46,9 @@ mod tests {
         let grant = |from, term| {
             let mut message = Message::default();
             message.set_msg_type(MessageType::MsgRequestVoteResponse);
-            (message.from, message.to, message.term) = (from, 1, term);
+            message.from = from;
+            message.to = 1;
+            message.term = term;
             message
         };
         let mut first = FirstElection::default();

@@ -77,12 +77,13 @@ impl FlushSchedule {
     ) {
         let store = consensus.store();
         self.release_checkpoint(store, out);
-        let (reader, n_bytes) = (consensus.log().reader(), store.buffer_bytes() as u64);
+        let reader = consensus.log().reader();
+        let n_bytes = store.buffer_bytes() as u64;
         reader.reserve_for_flush(FILE_BYTES_FACTOR * n_bytes);
         let spare_bytes = reader.spare_bytes();
         let flush_bytes = (spare_bytes / 8).max(FLUSH_BYTES_MIN).min(self.flush_bytes as u64);
         // The buffer may have deletions, which free space only in the file.
-        let is_urgent = || spare_bytes < DISK_LOW_BYTES && 0 < n_bytes || store.needs_compaction();
+        let is_urgent = || spare_bytes < DISK_LOW_BYTES && n_bytes > 0 || store.needs_compaction();
         let is_wanted = match self.phase {
             Phase::Idle => {
                 self.checkpoint.is_some()

@@ -125,7 +125,7 @@ impl Followers {
         if let Some(round_trip) = sent.map(|sent| now.saturating_sub(sent)) {
             follower.round_trip = round_trip;
             let since = follower.slow.map_or(now, |(since, _)| since);
-            follower.slow = (round_trip_max < round_trip).then_some((since, round_trip));
+            follower.slow = (round_trip > round_trip_max).then_some((since, round_trip));
         }
     }
 
@@ -149,16 +149,18 @@ impl Followers {
             follower.snapshot_bytes = 0;
             follower.target = (commit, now);
         } else if follower.target.0 <= matched {
-            if 0 < follower.target.0 {
+            if follower.target.0 > 0 {
                 follower.caught_up_at = Some(follower.target.1);
             }
             follower.target = (commit, now);
         }
         if follower.is_caught_up(now, timeouts) || !follower.responds(now, timeouts) {
-            (follower.interval, follower.is_stuck) = (None, false);
+            follower.interval = None;
+            follower.is_stuck = false;
             return;
         }
-        let (entries_behind, snapshot_bytes) = (commit - matched, follower.snapshot_bytes);
+        let entries_behind = commit - matched;
+        let snapshot_bytes = follower.snapshot_bytes;
         let next = Interval { start: now, entries_behind, snapshot_bytes };
         let interval = follower.interval.get_or_insert(next);
         if interval.start + PROGRESS_INTERVAL <= now {
@@ -184,7 +186,7 @@ impl Followers {
         MemberStatus {
             responds,
             is_caught_up: commit <= matched || follower.is_caught_up(now, self.timeouts),
-            is_stuck: follower.is_stuck || PROGRESS_INTERVAL <= silent,
+            is_stuck: follower.is_stuck || silent >= PROGRESS_INTERVAL,
             entries_behind: commit.saturating_sub(matched),
             long_round_trip: slow.map(|(_, round_trip)| round_trip),
             ..MemberStatus::healthy(node)

@@ -45,7 +45,7 @@ pub(crate) fn check(
             if is_follower && lacks_entries { Err(MessageRejection::Fork) } else { Ok(()) }
         }
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-            if local_state.is_lone_voter && lacks_entries && 0 < index =>
+            if local_state.is_lone_voter && lacks_entries && index > 0 =>
         {
             Err(forked(message, index))
         }
@@ -60,7 +60,8 @@ pub(crate) fn check(
 }
 
 fn forked(message: &Message, index: u64) -> MessageRejection {
-    let (peer, index) = (wire::node(message.from), LogIndex::new(index));
+    let peer = wire::node(message.from);
+    let index = LogIndex::new(index);
     MessageRejection::Damage(Damage::Forked { peer, index })
 }
 
@@ -79,7 +80,8 @@ fn check_leader(
     match message.get_msg_type() {
         // This replica has acknowledged the leader's entry, and now it has an older entry there.
         MessageType::MsgHeartbeat if differs => {
-            let (leader, known) = (wire::node(message.from), LogIndex::new(index));
+            let leader = wire::node(message.from);
+            let known = LogIndex::new(index);
             Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
         }
         // raft-rs takes entries with the same term for equal, and would append to this entry.
@@ -132,12 +134,14 @@ mod tests {
         let (own, leader) = forked_histories();
         let append = |index, entries| {
             let mut append = message(MessageType::MsgAppend);
-            (append.index, append.log_term) = (index, 5);
+            append.index = index;
+            append.log_term = 5;
             append.set_entries(Vec::into(entries));
             append
         };
         let common = history_of(&[(2, None), (2, Some(1)), (5, None)]);
-        let (empty, data) = (next_entry(&leader, 5, None), next_entry(&leader, 5, Some(9)));
+        let empty = next_entry(&leader, 5, None);
+        let data = next_entry(&leader, 5, Some(9));
         let overlapping = append(3, vec![next_entry(&common, 5, Some(8))]);
         for append in [append(4, vec![empty]), append(4, vec![data.clone()]), overlapping] {
             let lineage = leader.lineage(2, &append);
@@ -154,7 +158,8 @@ mod tests {
         let own = history_of(&[(2, None), (2, Some(1)), (2, Some(2)), (2, Some(3))]);
         let (leader, _) = forked_histories();
         let mut append = message(MessageType::MsgAppend);
-        (append.index, append.log_term) = (4, 5);
+        append.index = 4;
+        append.log_term = 5;
         let lineage = leader.lineage(2, &append);
         assert_eq!(check(&committed(2), &own, &append, &lineage), Ok(()));
         assert!(halts(check(&committed(4), &own, &append, &lineage)));

@@ -63,9 +63,10 @@ fn position(entry: &Entry) -> (LogIndex, Term) {
 
 /// The checksum of an entry that is known to follow `previous`.
 pub(crate) fn checksum_after(previous: Checksum, entry: &Entry) -> Checksum {
-    match has_checksum(entry) {
-        true => Checksum::stored_in(&entry.data),
-        false => previous.next(position(entry), wire::body(entry)),
+    if has_checksum(entry) {
+        Checksum::stored_in(&entry.data)
+    } else {
+        previous.next(position(entry), wire::body(entry))
     }
 }
 
@@ -85,11 +86,9 @@ impl History {
 
     /// The history of a new cluster whose log starts after this entry.
     pub(crate) fn starting_at(position: (LogIndex, Term), cluster: ClusterId) -> Self {
-        let (first, term, id) = (
-            position.0.get(),
-            position.1.get(),
-            Checksum::default().next(position, &cluster.get()),
-        );
+        let first = position.0.get();
+        let term = position.1.get();
+        let id = Checksum::default().next(position, &cluster.get());
         Self {
             timelines: [Timeline { first, term, id }].into(),
             applied: (first, id),
@@ -120,7 +119,8 @@ impl History {
         let is_of_term = |timeline: &&Timeline| timeline.term == entry.term;
         let n_of_term = self.timelines.iter().rev().take_while(is_of_term).count();
         if n_of_term == 0 || n_of_term == 1 && has_checksum(entry) {
-            let (first, term) = (entry.index, entry.term);
+            let first = entry.index;
+            let term = entry.term;
             self.timelines.push_back(Timeline { first, term, id: checksum });
         }
     }
@@ -196,7 +196,9 @@ impl History {
         let applied = (index.get(), Checksum::new(reader.u64()?));
         let mut timelines = VecDeque::<Timeline>::new();
         for _ in 0..reader.u32()? {
-            let (first, term, id) = (reader.u64()?, reader.u64()?, Checksum::new(reader.u64()?));
+            let first = reader.u64()?;
+            let term = reader.u64()?;
+            let id = Checksum::new(reader.u64()?);
             if index.get() < first || timelines.back().is_some_and(|last| first <= last.first) {
                 return Err(reader.malformed("timelines out of order"));
             }
@@ -239,7 +241,8 @@ mod tests {
     #[test]
     fn entry_is_chained_only_to_its_place_and_content() {
         let history = history_of(&[(2, None)]);
-        let (previous, entry) = (history.checksum(1).unwrap(), next_entry(&history, 2, Some(5)));
+        let previous = history.checksum(1).unwrap();
+        let entry = next_entry(&history, 2, Some(5));
         assert!(is_chained(previous, &entry));
         assert!(!is_chained(Checksum::default(), &entry));
         assert!(!is_chained(previous, &Entry { index: 3, ..entry.clone() }));

@@ -71,7 +71,8 @@ impl MembershipChange {
             let members = self.members.iter().filter(move |(step, _)| *step == kind);
             members.map(|(_, node)| u64::from(node.get())).collect()
         };
-        let (voters, learners) = (all(MembershipStep::Voter), all(MembershipStep::Learner));
+        let voters = all(MembershipStep::Voter);
+        let learners = all(MembershipStep::Learner);
         ConfState { voters, learners, ..ConfState::default() }
     }
 
@@ -94,7 +95,8 @@ impl MembershipChange {
         if reader.u8()? != VERSION {
             return Err(reader.malformed("unknown version"));
         }
-        let (n_steps, n_members) = (reader.u8()?, reader.u8()?);
+        let n_steps = reader.u8()?;
+        let n_members = reader.u8()?;
         reader.u8()?;
         if !(1..=STEPS_MAX).contains(&usize::from(n_steps)) {
             return Err(reader.malformed("too many steps"));
@@ -163,7 +165,8 @@ pub(crate) fn is_valid(conf: &ConfState) -> bool {
         sorted.dedup();
         sorted.len() == nodes.len()
     };
-    let (voters, outgoing) = (&conf.voters, &conf.voters_outgoing);
+    let voters = &conf.voters;
+    let outgoing = &conf.voters_outgoing;
     let is_voter = |node: &u64| voters.contains(node) || outgoing.contains(node);
     let is_joint = !outgoing.is_empty();
     !voters.is_empty()

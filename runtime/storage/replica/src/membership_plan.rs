@@ -117,7 +117,8 @@ impl Nodes<'_> {
             left.insert(spare);
             new.push(name(spare));
         }
-        let (n_voters, n_up) = (left.len(), left.intersection(&self.current).count());
+        let n_voters = left.len();
+        let n_up = left.intersection(&self.current).count();
         if n_up <= n_voters / 2 {
             return Err(RemovalRefused::NoMajority { n_up, n_voters });
         }

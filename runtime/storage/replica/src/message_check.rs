@@ -67,7 +67,8 @@ pub(crate) fn check(local_state: &LocalState, message: &Message) -> Result<(), M
     }
     let is_current = local_state.term <= message.term;
     let tail_lost = |known: u64| {
-        let (leader, known) = (wire::node(message.from), LogIndex::new(known));
+        let leader = wire::node(message.from);
+        let known = LogIndex::new(known);
         Err(MessageRejection::Damage(Damage::TailLost { leader, known }))
     };
     match message.get_msg_type() {

@@ -26,7 +26,8 @@ pub fn apply_whole_log(
     let store = Store::open_read_only(recovered.log.reader())?;
     let (storage, applier) = open(node, RecoveredLog { hard_state, ..recovered }, &store)?;
     applier.filter_reads(&storage.log, LogIndex::ZERO);
-    let (applied, (newest, _)) = (applier.state().applied(), store.newest());
+    let applied = applier.state().applied();
+    let (newest, _) = store.newest();
     if applied < newest {
         return Err(StoreError::CatchingUp { applied, newest }.into());
     }
@@ -41,7 +42,8 @@ pub fn first_checkpoint(
     cluster: ClusterId,
     node: NodeId,
 ) -> Checkpoint {
-    let (index, term) = (state.applied(), Term::new(1));
+    let index = state.applied();
+    let term = Term::new(1);
     let members = (&membership::of_voters(&[node]), &BTreeSet::new());
     let history = History::starting_at((index, term), cluster);
     let consensus = ConsensusState::encode(members, (&history, index), store.flushed());

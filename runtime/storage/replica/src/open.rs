@@ -225,7 +225,8 @@ fn start(
     if consensus.conf.voters.is_empty() {
         consensus.conf = membership::of_voters(first_voters);
     }
-    let (flushed, needed) = (store.flushed(), consensus.last_write);
+    let flushed = store.flushed();
+    let needed = consensus.last_write;
     if flushed < needed {
         return Err(OpenError::StoreBehind { flushed, needed });
     }
@@ -245,7 +246,8 @@ mod tests {
     use crate::support_test::{history_of, next_entry};
 
     fn recovered(disk: &MemoryDisk) -> (RecoveredLog, tidings_log::Writer) {
-        let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(1));
+        let cluster = ClusterId::new([7; 16]);
+        let node = NodeId::new(1);
         let identity = Identity { cluster, node, incarnation: Incarnation::new(0) };
         let options = LogOptions::small(64 << 10);
         let opened = tidings_log::open(Arc::new(disk.clone()), options, identity).unwrap();
@@ -273,7 +275,8 @@ mod tests {
         {
             let disk = MemoryDisk::new();
             let (mut first, mut writer) = recovered(&disk);
-            let (index, term) = (LogIndex::new(1), Term::new(1));
+            let index = LogIndex::new(1);
+            let term = Term::new(1);
             let entry = Entry { index, term, kind, data: Bytes::from_static(data) };
             writer.write(vec![first.log.append(vec![entry], None)]).unwrap();
             let (second, _) = recovered(&disk);
@@ -290,7 +293,8 @@ mod tests {
             let first = next_entry(&History::default(), first_term, None);
             let second = next_entry(&history_of(&[(2, None)]), 2, Some(5));
             let entries = [first, second].map(|entry| {
-                let (index, term) = (LogIndex::new(entry.index), Term::new(entry.term));
+                let index = LogIndex::new(entry.index);
+                let term = Term::new(entry.term);
                 Entry { index, term, kind: 0, data: entry.data }
             });
             let disk = MemoryDisk::new();
@@ -305,11 +309,13 @@ mod tests {
     /// A checkpoint with the state of another entry must be refused.
     #[test]
     fn checkpoint_of_another_entry_is_refused() {
-        let (index, term) = (LogIndex::new(7), Term::new(1));
+        let index = LogIndex::new(7);
+        let term = Term::new(1);
         let members = (&membership::of_voters(&[NodeId::new(1)]), &BTreeSet::new());
         let history = (&History::default(), LogIndex::ZERO);
         let consensus = ConsensusState::encode(members, history, LogIndex::ZERO);
-        let (state, local) = (StateMachine::new().encode(), Vec::new());
+        let state = StateMachine::new().encode();
+        let local = Vec::new();
         let checkpoint = Checkpoint { index, term, consensus, state, local };
         assert!(matches!(
             start(&[], Some(&checkpoint), &empty_store()),

@@ -86,10 +86,11 @@ impl TimeoutProfile {
 impl ReplicaOptions {
     /// Options with normal timeouts and the usual limits.
     pub const fn new(node: NodeId, seed: u64) -> Self {
-        let (timeouts, uncommitted_bytes_max) =
-            (TimeoutProfile::Normal, SHARD_UNCOMMITTED_BYTES_MAX);
+        let timeouts = TimeoutProfile::Normal;
+        let uncommitted_bytes_max = SHARD_UNCOMMITTED_BYTES_MAX;
         let retention = Retention::FOREVER;
-        let (flush_bytes, buffer_bytes_max) = (STORE_FLUSH_BYTES, STORE_BUFFER_BYTES_MAX);
+        let flush_bytes = STORE_FLUSH_BYTES;
+        let buffer_bytes_max = STORE_BUFFER_BYTES_MAX;
         Self {
             node,
             seed,

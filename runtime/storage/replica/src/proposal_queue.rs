@@ -132,12 +132,12 @@ impl ProposalQueue {
         now: Duration,
     ) -> Result<(), ProposeRefused> {
         let n_bytes = section_bytes(&proposal);
-        if ENTRY_BYTES_MAX < ENTRY_HEADER_BYTES + n_bytes {
+        if ENTRY_HEADER_BYTES + n_bytes > ENTRY_BYTES_MAX {
             return Err(ProposeRefused::TooLarge { n_bytes });
         }
         let is_records = proposal.kind == SectionKind::Records;
         let others_bytes_max = if is_records { 0 } else { SHARD_OUTCOMES_BYTES_MAX };
-        if self.n_bytes_max.min(self.n_bytes_prepared) + others_bytes_max < self.n_bytes() + n_bytes
+        if self.n_bytes() + n_bytes > self.n_bytes_max.min(self.n_bytes_prepared) + others_bytes_max
         {
             return Err(ProposeRefused::Busy);
         }
@@ -174,9 +174,9 @@ impl ProposalQueue {
             return None;
         }
         let can_wait = self.queue.iter().all(|queued| queued.proposal.may_wait);
-        let is_full = ENTRY_BYTES_MAX / 2 <= self.queue_bytes;
+        let is_full = self.queue_bytes >= ENTRY_BYTES_MAX / 2;
         let wait = if can_wait && !is_full { OUTCOMES_DELAY_MAX } else { Duration::ZERO };
-        let is_paced = ENTRIES_IN_FLIGHT <= self.in_flight.len() && !is_full;
+        let is_paced = self.in_flight.len() >= ENTRIES_IN_FLIGHT && !is_full;
         let earliest = if is_paced { self.sealed_at + PIPELINE_INTERVAL } else { Duration::ZERO };
         Some(earliest.max(oldest.since + wait))
     }
@@ -185,16 +185,17 @@ impl ProposalQueue {
     pub(crate) fn seal(&mut self, now: Duration) -> Option<SealedEntry> {
         self.ready_at().filter(|&at| at <= now)?;
         self.sealed_at = now;
-        let (mut n_sections, mut n_bytes) = (0, ENTRY_HEADER_BYTES);
+        let mut n_sections = 0;
+        let mut n_bytes = ENTRY_HEADER_BYTES;
         for queued in self.queue.iter().take(SECTIONS_MAX) {
             let with_it = n_bytes + section_bytes(&queued.proposal);
-            if ENTRY_BYTES_MAX < with_it {
+            if with_it > ENTRY_BYTES_MAX {
                 break;
             }
             n_bytes = with_it;
             n_sections += 1;
         }
-        assert!(0 < n_sections, "a section that was admitted fits into an entry");
+        assert!(n_sections > 0, "a section that was admitted fits into an entry");
         let sections = self.queue.iter().take(n_sections).map(|queued| &queued.proposal.body);
         let stored_bytes: usize = sections.map(|body| SECTION_HEADER_BYTES + body.len()).sum();
         let mut entry = EntryBuilder::with_capacity(ENTRY_HEADER_BYTES + stored_bytes);
@@ -234,7 +235,8 @@ impl ProposalQueue {
     pub(crate) fn clear(&mut self) -> LostProposals {
         let unknown = self.in_flight.drain(..).flat_map(|entry| entry.recipients).collect();
         let refused = self.queue.drain(..).map(|queued| queued.reply_to).collect();
-        (self.queue_bytes, self.in_flight_bytes) = (0, 0);
+        self.queue_bytes = 0;
+        self.in_flight_bytes = 0;
         LostProposals { unknown, refused }
     }
 }
@@ -345,7 +347,8 @@ mod tests {
 
     #[test]
     fn entries_beyond_the_second_one_follow_at_an_interval() {
-        let (mut proposals, mut now) = (ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX), NOW);
+        let mut proposals = ProposalQueue::new(SHARD_UNCOMMITTED_BYTES_MAX);
+        let mut now = NOW;
         for number in 0..=ENTRIES_IN_FLIGHT_MAX {
             let batch = proposal(number as u64, SectionKind::Records, 99, false);
             proposals.admit(batch, now).unwrap();

@@ -193,7 +193,7 @@ impl Consensus {
     /// entries are committed, and a leader with another history could replace them unnoticed.
     fn write_commit(&mut self, out: &mut Vec<Output>) {
         self.n_idle_ticks += 1;
-        let is_due = COMMIT_DELAY_TICKS <= self.n_idle_ticks && self.writes.since().is_none();
+        let is_due = self.n_idle_ticks >= COMMIT_DELAY_TICKS && self.writes.since().is_none();
         let is_useful = self.writes.stored_commit() < self.committed() && !self.is_lone_voter();
         if is_due && is_useful {
             self.write_hard_state(out);
@@ -206,7 +206,8 @@ impl Consensus {
             return None;
         }
         let job = self.raft.mut_store().append(Vec::new());
-        let (id, commit) = (job.id, LogIndex::new(self.raft.store().hard_state.commit));
+        let id = job.id;
+        let commit = LogIndex::new(self.raft.store().hard_state.commit);
         self.write(job, out);
         self.writes.newest().expect("a write was just added").commit = commit;
         Some(id)
@@ -276,7 +277,8 @@ impl Consensus {
     /// Writes a job that the log itself has requested.
     pub(crate) fn write(&mut self, job: WriteJob, out: &mut Vec<Output>) {
         let messages = Vec::new();
-        let (since, n_bytes) = (self.now, job.n_bytes());
+        let since = self.now;
+        let n_bytes = job.n_bytes();
         self.writes.push(PendingWrite {
             job: job.id,
             since,
@@ -303,7 +305,8 @@ impl Consensus {
         self.limit_windows();
         let mut messages = ready.take_persisted_messages();
         let committed = ready.take_committed_entries();
-        let (number, must_sync) = (ready.number(), ready.must_sync());
+        let number = ready.number();
+        let must_sync = ready.must_sync();
         let entries = ready.take_entries();
         // A snapshot must be durable, too, before this replica may campaign.
         let restored = self.reset_log(ready.snapshot(), out);
@@ -323,7 +326,8 @@ impl Consensus {
 
         if let Some(job) = job {
             let restored = restored.map(|(index, _)| index);
-            let (since, n_bytes) = (self.now, job.n_bytes());
+            let since = self.now;
+            let n_bytes = job.n_bytes();
             self.writes.push(PendingWrite {
                 job: job.id,
                 since,

@@ -551,7 +551,8 @@ impl Replica {
         }
         if self.is_leader {
             self.is_leader = false;
-            let (term, groups) = (self.elected.unwrap_or_default(), Vec::new());
+            let term = self.elected.unwrap_or_default();
+            let groups = Vec::new();
             out.push(Output::RoleChanged { is_leader: false, term, groups });
         }
     }
@@ -642,7 +643,8 @@ impl Replica {
 
     /// The nodes that were members and were removed for good.
     pub fn removed(&self) -> impl Iterator<Item = NodeId> {
-        let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
+        let conf = self.consensus.conf();
+        let removed = self.consensus.removed();
         // Until the end of the change is on disk, their votes are needed.
         let is_over = self.consensus.is_change_stored();
         let is_free = move |id: &&u64| is_over && !conf.voters_outgoing.contains(id);
@@ -651,7 +653,8 @@ impl Replica {
 
     /// The smallest id that is larger than the id of every present and former member.
     pub fn next_node(&self) -> NodeId {
-        let (conf, removed) = (self.consensus.conf(), self.consensus.removed());
+        let conf = self.consensus.conf();
+        let removed = self.consensus.removed();
         let members = conf.voters.iter().chain(&conf.learners).chain(removed);
         let newest = members.max().map_or(self.node, |&id| wire::node(id));
         NodeId::new(newest.max(self.node).get() + 1)

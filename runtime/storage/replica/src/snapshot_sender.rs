@@ -98,7 +98,7 @@ impl SnapshotSender {
         if at != self.next {
             return Ok(false);
         }
-        if bytes.is_empty() || PART_BYTES_MAX < bytes.len() || total - at < bytes.len() as u64 {
+        if bytes.is_empty() || bytes.len() > PART_BYTES_MAX || total - at < bytes.len() as u64 {
             return Err("the checkpoint does not match its size");
         }
         self.total = Some(total);
@@ -123,7 +123,8 @@ impl SnapshotSender {
     pub(crate) fn requested(&mut self, wanted: Wanted) {
         self.silent_ticks = 0;
         if self.request.as_ref().is_none_or(|(latest, _)| *latest != wanted) {
-            (self.stalled_ticks, self.waiting_ticks) = (0, 0);
+            self.stalled_ticks = 0;
+            self.waiting_ticks = 0;
         } else if self.answered_ticks < ANSWER_AGAIN_TICKS {
             return;
         }
@@ -133,7 +134,8 @@ impl SnapshotSender {
     /// Takes the request that waits for its answer.
     pub(crate) fn take_request(&mut self) -> Option<Wanted> {
         let (wanted, is_waiting) = self.request.as_mut().filter(|(_, is_waiting)| *is_waiting)?;
-        (*is_waiting, self.answered_ticks) = (false, 0);
+        *is_waiting = false;
+        self.answered_ticks = 0;
         Some(wanted.clone())
     }
 
@@ -145,12 +147,12 @@ impl SnapshotSender {
         self.silent_ticks += 1;
         self.stalled_ticks += 1;
         self.answered_ticks = self.answered_ticks.saturating_add(1);
-        if SILENCE_TICKS <= self.silent_ticks {
+        if self.silent_ticks >= SILENCE_TICKS {
             return SenderTick::Failed("the follower does not reply");
         }
         let is_complete = Some(self.received) == self.total;
         self.waiting_ticks = if is_complete { self.waiting_ticks + 1 } else { 0 };
-        if INSTALL_TICKS <= self.waiting_ticks {
+        if self.waiting_ticks >= INSTALL_TICKS {
             return SenderTick::Failed("the follower does not finish");
         }
         if self.stalled_ticks < RESEND_TICKS {
@@ -182,7 +184,8 @@ mod tests {
     /// follower has reached.
     #[test]
     fn lost_parts_are_sent_again_within_the_window() {
-        let (mut sender, total) = (sender(), 6 * PART + 5);
+        let mut sender = sender();
+        let total = 6 * PART + 5;
         (0..4).for_each(|_| read(&mut sender, total));
         assert_eq!(sender.next_read(), None, "four are in flight");
         sender.received(PART);

@@ -145,7 +145,8 @@ impl SnapshotTransfers {
 
     fn fail(&mut self, consensus: &mut Consensus, reason: &'static str) {
         let Some(sender) = self.sender.take() else { return };
-        let (to, index) = (wire::node(sender.to), sender.position.0);
+        let to = wire::node(sender.to);
+        let index = sender.position.0;
         if self.is_first_failure(to, index) {
             tracing::warn!(%to, %index, reason, "snapshot transfer failed; it will be repeated");
         }
@@ -262,13 +263,15 @@ impl SnapshotTransfers {
     /// Requests or stores the next events of the snapshot, then the next rows, and finally writes the snapshot.
     fn fetch(&mut self, consensus: &Consensus, out: &mut Vec<Output>) {
         let Some(receiver) = self.receiver.as_mut().filter(|_| !self.is_storing) else { return };
-        let ((leader, term), position, total) =
-            (receiver.leader, receiver.position, receiver.total());
+        let (leader, term) = receiver.leader;
+        let position = receiver.position;
+        let total = receiver.total();
         let Some(Fetch { events, rows }) = receiver.fetch() else { return };
         let at = total + events.n_received_bytes() + rows.n_received_bytes();
         let request = |wanted| {
-            let (from, to, payload) =
-                (consensus.node(), wire::node(leader), SnapshotPayload::Request(wanted));
+            let from = consensus.node();
+            let to = wire::node(leader);
+            let payload = SnapshotPayload::Request(wanted);
             let request = SnapshotMessage { from, to, term, position, at, payload };
             Output::Send { to, bytes: snapshot_wire::encode(&request) }
         };
@@ -298,7 +301,8 @@ impl SnapshotTransfers {
         consensus: &mut Consensus,
         out: &mut Vec<Output>,
     ) -> Result<(), Damage> {
-        let (from, position) = (u64::from(message.from.get()), message.position);
+        let from = u64::from(message.from.get());
+        let position = message.position;
         if message.term < consensus.term().get() {
             return Ok(());
         }
@@ -337,7 +341,8 @@ impl SnapshotTransfers {
         if payload == SnapshotPayload::Refused {
             self.receiver = None;
         }
-        let (me, term) = (consensus.node(), message.term);
+        let me = consensus.node();
+        let term = message.term;
         let reply = SnapshotMessage { from: me, to: message.from, term, position, at, payload };
         out.push(Output::Send { to: message.from, bytes: snapshot_wire::encode(&reply) });
         self.fetch(consensus, out);
@@ -381,7 +386,8 @@ impl SnapshotTransfers {
 }
 
 fn part_message(consensus: &Consensus, sender: &SnapshotSender, at: u64, bytes: Bytes) -> Output {
-    let (total, acked) = (sender.total().unwrap_or_default(), consensus.acked(sender.to));
+    let total = sender.total().unwrap_or_default();
+    let acked = consensus.acked(sender.to);
     let is_voter = consensus.is_voter(sender.to);
     to_follower(consensus, sender, at, SnapshotPayload::Part { total, acked, bytes, is_voter })
 }
@@ -392,7 +398,9 @@ fn to_follower(
     at: u64,
     payload: SnapshotPayload,
 ) -> Output {
-    let (from, to, term) = (consensus.node(), wire::node(sender.to), consensus.term().get());
+    let from = consensus.node();
+    let to = wire::node(sender.to);
+    let term = consensus.term().get();
     let message = SnapshotMessage { from, to, term, position: sender.position, at, payload };
     Output::Send { to, bytes: snapshot_wire::encode(&message) }
 }

@@ -147,9 +147,11 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
     if reader.u8()? != VERSION {
         return Err(reader.malformed("unknown version"));
     }
-    let (kind, flags) = (reader.u8()?, reader.u8()?);
+    let kind = reader.u8()?;
+    let flags = reader.u8()?;
     reader.u8()?;
-    let (from, to) = (NodeId::new(reader.u32()?), NodeId::new(reader.u32()?));
+    let from = NodeId::new(reader.u32()?);
+    let to = NodeId::new(reader.u32()?);
     if reader.u32()? != SHARD {
         return Err(reader.malformed("unknown shard"));
     }
@@ -157,7 +159,7 @@ pub(crate) fn decode(bytes: Bytes) -> Result<SnapshotMessage, Malformed> {
     let position = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
     let at = reader.u64()?;
     let is_counted = |count: u64| (1..=COUNT_MAX).contains(&count);
-    if !is_counted(position.1.get()) || !is_counted(position.0.get()) || COUNT_MAX < term {
+    if !is_counted(position.1.get()) || !is_counted(position.0.get()) || term > COUNT_MAX {
         return Err(reader.malformed("number out of range"));
     }
     if term < position.1.get() {
@@ -195,12 +197,13 @@ fn take_part(
     at: u64,
     is_voter: bool,
 ) -> Result<SnapshotPayload, Malformed> {
-    let (total, acked) = (reader.u64()?, reader.u64()?);
+    let total = reader.u64()?;
+    let acked = reader.u64()?;
     let n_bytes = reader.n_left();
     if !(1..=SNAPSHOT_BYTES_MAX).contains(&total) {
         return Err(reader.malformed("the snapshot is empty or too large"));
     }
-    if PART_BYTES_MAX < n_bytes || total < at || total - at < n_bytes as u64 {
+    if n_bytes > PART_BYTES_MAX || total < at || total - at < n_bytes as u64 {
         return Err(reader.malformed("the part exceeds its snapshot"));
     }
     Ok(SnapshotPayload::Part { total, acked, bytes: reader.bytes(n_bytes)?, is_voter })
@@ -240,7 +243,8 @@ mod tests {
             assert!(is_snapshot_message(&bytes));
             assert_eq!(decode(bytes), Ok(reply));
         }
-        let (topic, start) = (TopicId::new(3), Offset::new(4));
+        let topic = TopicId::new(3);
+        let start = Offset::new(4);
         let request =
             SnapshotPayload::Request(Wanted::Events { topic, events: start..start.next() });
         for payload in [

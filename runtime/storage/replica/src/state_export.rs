@@ -89,8 +89,9 @@ impl EntriesExport {
 
     /// Reads the result of [`EntriesExport::encode`]. The entries are not checked.
     pub fn decode(bytes: Bytes) -> Result<Self, Malformed> {
-        let (mut reader, mut entries) = (ByteReader::new("exported entries", bytes), Vec::new());
-        while 0 < reader.n_left() {
+        let mut reader = ByteReader::new("exported entries", bytes);
+        let mut entries = Vec::new();
+        while reader.n_left() > 0 {
             entries.push(reader.length_prefixed()?);
         }
         Ok(Self(entries))

@@ -184,7 +184,8 @@ impl Storage for RaftStorage {
             return Err(Error::Store(StorageError::Compacted));
         }
         let n_bytes_max = max_size.into().unwrap_or(u64::MAX);
-        let (mut entries, mut n_bytes) = (Vec::new(), 0_u64);
+        let mut entries = Vec::new();
+        let mut n_bytes = 0_u64;
         for index in low..high {
             let Some(entry) = self.entry(index) else {
                 if entries.is_empty() {
@@ -199,7 +200,7 @@ impl Storage for RaftStorage {
                 break;
             };
             n_bytes += ENTRY_OVERHEAD_BYTES + wire::body(&entry).len() as u64;
-            if !entries.is_empty() && n_bytes_max < n_bytes {
+            if !entries.is_empty() && n_bytes > n_bytes_max {
                 break;
             }
             entries.push(entry);
@@ -237,7 +238,8 @@ impl Storage for RaftStorage {
         self.sending.set(Some(to));
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (index.get(), term.get());
+        metadata.index = index.get();
+        metadata.term = term.get();
         Ok(snapshot)
     }
 }

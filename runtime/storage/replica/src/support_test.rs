@@ -12,7 +12,8 @@ use crate::wire;
 
 /// The entry after the last entry. It has data if a time is given.
 pub(crate) fn next_entry(history: &History, term: u64, ts_ms: Option<u64>) -> Entry {
-    let (index, previous) = (history.last() + 1, history.checksum(history.last()).unwrap());
+    let index = history.last() + 1;
+    let previous = history.checksum(history.last()).unwrap();
     let data = ts_ms.map_or_else(Bytes::new, |ts_ms| {
         let data = EntryBuilder::with_capacity(0).finish(NodeId::new(1), ts_ms, ts_ms);
         previous.chain((LogIndex::new(index), Term::new(term)), data)
@@ -48,6 +49,8 @@ pub(crate) const LOCAL_STATE: LocalState = LocalState {
 pub(crate) fn message(kind: MessageType) -> Message {
     let mut message = Message::default();
     message.set_msg_type(kind);
-    (message.from, message.to, message.term) = (1, 2, 5);
+    message.from = 1;
+    message.to = 2;
+    message.term = 5;
     message
 }

@@ -131,7 +131,8 @@ impl WipeSchedule {
         let needed = wipe.needed();
         match wipe.phase {
             Phase::Checkpointing if needed <= log.checkpoint => {
-                (wipe.phase, wipe.paused_until) = (Phase::Purging, now + PURGE_DELAY);
+                wipe.phase = Phase::Purging;
+                wipe.paused_until = now + PURGE_DELAY;
                 None
             }
             _ if now < wipe.paused_until => None,
@@ -196,7 +197,9 @@ impl WipeSchedule {
             (WipeTask::RewriteStore, None) => Phase::TaskDue(WipeTask::Finish { through, rolled }),
             (WipeTask::Finish { .. }, None) => {
                 self.wiped = through;
-                (self.running, self.due, self.due_for) = (None, None, None);
+                self.running = None;
+                self.due = None;
+                self.due_for = None;
                 return true;
             }
         };

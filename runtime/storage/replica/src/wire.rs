@@ -364,8 +364,12 @@ mod tests {
     fn append() -> Message {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppend);
-        (message.from, message.to, message.term) = (1, 2, 7);
-        (message.log_term, message.index, message.commit) = (5, 9, 8);
+        message.from = 1;
+        message.to = 2;
+        message.term = 7;
+        message.log_term = 5;
+        message.index = 9;
+        message.commit = 8;
         let change = MembershipChange::new(vec![(MembershipStep::Learner, NodeId::new(4))]);
         let mut entries = vec![
             entry(EntryType::EntryNormal, 6, data()),
@@ -400,8 +404,11 @@ mod tests {
     fn heartbeat_has_its_golden_bytes() {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgHeartbeat);
-        (message.from, message.to, message.term) = (1, 2, 7);
-        (message.index, message.commit) = (9, 8);
+        message.from = 1;
+        message.to = 2;
+        message.term = 7;
+        message.index = 9;
+        message.commit = 8;
         put_stamp(&mut message, Duration::from_micros(0x0102));
         put_voter(&mut message, true);
         let mut golden = b"\x01\x07\x04\0\x01\0\0\0\x02\0\0\0\0\0\0\0".to_vec();
@@ -418,7 +425,9 @@ mod tests {
         for (_, kind) in KINDS {
             let mut message = Message::default();
             message.set_msg_type(kind);
-            (message.from, message.to, message.term) = (3, 4, 1);
+            message.from = 3;
+            message.to = 4;
+            message.term = 1;
             message.reject = true;
             message.commit_term = 1;
             if is_stamped(kind) {

@@ -164,7 +164,8 @@ fn apply_records(
     let Ok(records) = Records::parse(body) else {
         return Err(Refused::Malformed);
     };
-    let (producer, sequence) = (records.producer, records.sequence);
+    let producer = records.producer;
+    let sequence = records.sequence;
     if producer == ProducerId::NONE {
         return accept_records(state, at, &records, effects).map(|_| ());
     }
@@ -214,10 +215,13 @@ fn append_records(
     (records, emitter): (&Records, Option<GroupId>),
     effects: &mut Vec<Effect>,
 ) -> (OffsetRange, Vec<Duplicate>) {
-    let (topic, first) = (records.topic, state.topics.end(records.topic));
+    let topic = records.topic;
+    let first = state.topics.end(records.topic);
     let duplicates = admit_ids(state, (records, emitter), first);
-    let (index, stored) = (state.applied, records.stored());
-    let (mut all, mut uncompressed_bytes) = (OffsetRange { topic, first, n_events: 0 }, 0);
+    let index = state.applied;
+    let stored = records.stored();
+    let mut all = OffsetRange { topic, first, n_events: 0 };
+    let mut uncompressed_bytes = 0;
     for Run { n_skipped_bytes, records } in runs(records, &duplicates) {
         let n_events = records.n_events;
         let offset_range = OffsetRange { first: first.plus(all.n_events.into()), n_events, topic };
@@ -229,7 +233,7 @@ fn append_records(
         let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
         effects.push(Effect::Accepted(accepted));
     }
-    if 0 < all.n_events {
+    if all.n_events > 0 {
         // The share of the duplicates in the stored bytes is garbage. It is rounded down, because a span must have bytes.
         let n_bytes = (uncompressed_bytes * records.stored_bytes()).div_ceil(records.n_bytes());
         state.topics.assign_offsets(
@@ -279,7 +283,8 @@ fn emit_records(
     if duplicates.is_empty() {
         return; // The events need not be decompressed.
     }
-    let (topic, mut events) = (records.topic, (0..).zip(records.events().flatten()));
+    let topic = records.topic;
+    let mut events = (0..).zip(records.events().flatten());
     let dropped = duplicates.iter().filter_map(|it| events.find(|(idx, _)| *idx == it.idx));
     effects.extend(dropped.map(|(_, event)| Effect::DuplicateEmitted { group, topic, event }));
 }
@@ -296,7 +301,7 @@ fn check_topic_records(state: &StateMachine, records: &Records) -> Result<(), Re
 /// read only if the state needs their times or their ids.
 fn check_records(records: &Records) -> Result<(), Refused> {
     let n_events_max = records.events_bytes() / EVENT_FIXED_BYTES;
-    let can_be = 0 < records.n_events
+    let can_be = records.n_events > 0
         && !records.is_reply()
         && records.n_events as usize <= n_events_max
         && (!records.is_scheduled() || is_readable(records))
@@ -470,7 +475,8 @@ fn apply_reaction(
     sections: Vec<(u32, Bytes)>,
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
-    let (n_before, group) = (effects.len(), dead_letter.0.group);
+    let n_before = effects.len();
+    let group = dead_letter.0.group;
     let reply = apply_dead_letter(state, dead_letter, false, effects)?;
     if effects.get(n_before).is_some_and(|it| matches!(it, Effect::Settled { dead: true, .. })) {
         for (at, section) in sections {

@@ -62,7 +62,7 @@ impl StateMachine {
         topic.spans.shrink(topic.start, (end, purged.n_bytes), bytes_from);
         let freed_bytes = bytes_before.saturating_sub(topic.spans.n_bytes());
         // Without gaps, the known sizes are exact.
-        if 0 < topic.n_removed {
+        if topic.n_removed > 0 {
             let bytes_from = |offset| sum_from(offset, |size| size.uncompressed_bytes);
             topic.spans.set_uncompressed(topic.start, end, bytes_from);
         }

@@ -70,7 +70,8 @@ fn error_texts_of_failed_attempts_are_limited() {
 fn number_of_event_types_is_limited() {
     let mut state = StateMachine::new();
     let declare = |state: &mut StateMachine, name: &str, types| {
-        let (name, start) = (GroupName::new(name).unwrap(), GroupStart::Earliest);
+        let name = GroupName::new(name).unwrap();
+        let start = GroupStart::Earliest;
         command(state, Command::CreateGroup { name, topics: Vec::new(), start, types }).map(drop)
     };
     let add = |types| DeclaredTypes::Add(filters("topic", types));
@@ -96,7 +97,8 @@ fn number_of_event_types_is_limited() {
 fn number_of_producers_is_limited() {
     let producer = |number: usize| ProducerId::new((number as u128 + 1).to_le_bytes());
     let offset_range = OffsetRange { topic: TOPIC, first: Offset::ZERO, n_events: 1 };
-    let (first, second) = (Sequence::new(0), Sequence::new(1));
+    let first = Sequence::new(0);
+    let second = Sequence::new(1);
     let mut producers = Producers::default();
     for number in 0..PRODUCERS_MAX {
         assert_eq!(producers.check(producer(number), first, 1), SequenceCheck::Next);
@@ -120,7 +122,8 @@ fn idle_producer_expires_after_an_hour() {
     let producer = ProducerId::new([1; 16]);
     let offset_range = OffsetRange { topic: TOPIC, first: Offset::ZERO, n_events: 1 };
     let mut producers = Producers::default();
-    let (first, second) = (Sequence::new(0), Sequence::new(1));
+    let first = Sequence::new(0);
+    let second = Sequence::new(1);
     producers.record((producer, first), Ok(offset_range), 5);
     producers.expire(5 + 3_600_000);
     let known = producers.clone().check(producer, first, 5 + 3_600_000);
@@ -174,7 +177,8 @@ fn scheduled(topic: TopicId) -> Vec<u8> {
 /// A full topic must refuse scheduled events until some have left, and must not affect other topics.
 #[test]
 fn quota_of_scheduled_events_is_per_topic() {
-    let (mut state, other) = (StateMachine::new(), TopicId::new(2));
+    let mut state = StateMachine::new();
+    let other = TopicId::new(2);
     create_group(&mut state, "group", &names("topic", 2)).unwrap();
     let schedule =
         |state: &mut _, topic| command(state, Command::Schedule { records: scheduled(topic) });
@@ -200,8 +204,8 @@ fn quota_of_scheduled_events_is_per_topic() {
 /// The reaction to a dead letter must not be a way around the quota of scheduled events.
 #[test]
 fn scheduled_events_of_reactions_are_limited() {
-    let (mut state, event) =
-        (with_events(2), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
+    let mut state = with_events(2);
+    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
     let n_bytes = HANDLERS_FACTOR * TOPIC_SCHEDULED_BYTES_MAX - 1;
     state.schedule.set_totals(TOPIC, ScheduledTotals { n_events: 1, n_bytes });
     for offset in [0, 1].map(Offset::new) {

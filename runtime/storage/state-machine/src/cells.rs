@@ -53,7 +53,7 @@ impl StateMachine {
         }
         let has_own_events = |name: &&TopicName| {
             let topic = self.topics.id(name).and_then(|id| self.topics.get(id));
-            topic.is_some_and(|it| it.lineage.is_none() && Offset::ZERO < it.end)
+            topic.is_some_and(|it| it.lineage.is_none() && it.end > Offset::ZERO)
         };
         let used = settings.and_then(|it| it.topics.iter().find(has_own_events));
         used.map_or(Ok(()), |topic| Err(CellConflict::HasEvents { topic: topic.clone() }))
@@ -75,8 +75,8 @@ impl StateMachine {
         } else if !self.topics.has_room_for(n_missing) {
             return Err(Refused::TooManyTopics);
         }
-        let (is_new_cell, mut newly_shared) =
-            (self.topics.cell.replace(cell).is_none(), BTreeSet::new());
+        let is_new_cell = self.topics.cell.replace(cell).is_none();
+        let mut newly_shared = BTreeSet::new();
         for name in topics {
             let id = self.topics.id(&name).unwrap_or_else(|| {
                 let topic = self.topics.create(name.clone());

@@ -224,7 +224,8 @@ mod tests {
     fn removals_survive_a_restart() {
         let mut state = sample();
         let group = group_mut(&mut state.groups, GroupId::new(1)).unwrap();
-        let (node, incarnation) = (NodeId::new(7), Incarnation::new(3));
+        let node = NodeId::new(7);
+        let incarnation = Incarnation::new(3);
         for n_removals in 1..=2 {
             assert!(group.join(node, incarnation) && group.leave(node, 1));
             assert_eq!(group.n_removals(node, incarnation), n_removals);

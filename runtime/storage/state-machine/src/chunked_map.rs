@@ -132,30 +132,31 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn map_behaves_like_a_plain_one(
-            steps in prop::collection::vec((0_u8..4, offset(), offset()), 0..60),
-        ) {
-            let (mut map, mut plain) = (ChunkedMap::new(), BTreeMap::new());
-            for (kind, offset, other) in steps {
-                match kind {
-                    0 => prop_assert_eq!(map.remove(offset), plain.remove(&offset)),
-                    1 => {
-                        let first = plain.keys().copied().find(|it| (offset..other).contains(it));
-                        let first = first.and_then(|first| plain.remove_entry(&first));
-                        prop_assert_eq!(map.pop_first_in(offset..other), first);
+            #[test]
+            fn map_behaves_like_a_plain_one(
+                steps in prop::collection::vec((0_u8..4, offset(), offset()), 0..60),
+            ) {
+                let mut map = ChunkedMap::new();
+    let mut plain = BTreeMap::new();
+                for (kind, offset, other) in steps {
+                    match kind {
+                        0 => prop_assert_eq!(map.remove(offset), plain.remove(&offset)),
+                        1 => {
+                            let first = plain.keys().copied().find(|it| (offset..other).contains(it));
+                            let first = first.and_then(|first| plain.remove_entry(&first));
+                            prop_assert_eq!(map.pop_first_in(offset..other), first);
+                        }
+                        _ => {
+                            map.insert(offset, other);
+                            plain.insert(offset, other);
+                        }
                     }
-                    _ => {
-                        map.insert(offset, other);
-                        plain.insert(offset, other);
-                    }
+                    prop_assert_eq!(map.get(other), plain.get(&other));
+                    let last = plain.range(..=other).next_back().map(|(&last, value)| (last, value));
+                    prop_assert_eq!(map.last_up_to(other), last);
+                    prop_assert_eq!(codec::encode(&map), codec::encode(&plain));
+                    prop_assert_eq!(codec::decode(&codec::encode(&plain)), Ok(map.clone()));
                 }
-                prop_assert_eq!(map.get(other), plain.get(&other));
-                let last = plain.range(..=other).next_back().map(|(&last, value)| (last, value));
-                prop_assert_eq!(map.last_up_to(other), last);
-                prop_assert_eq!(codec::encode(&map), codec::encode(&plain));
-                prop_assert_eq!(codec::decode(&codec::encode(&plain)), Ok(map.clone()));
             }
         }
-    }
 }

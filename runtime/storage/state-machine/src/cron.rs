@@ -71,7 +71,8 @@ impl CronTable {
         schedule.last = Some(tick);
         if let Some(next_ms) = next_ms {
             self.last_revision = self.last_revision.wrapping_add(1);
-            (schedule.revision, schedule.next_ms) = (self.last_revision, next_ms);
+            schedule.revision = self.last_revision;
+            schedule.next_ms = next_ms;
         }
     }
 

@@ -88,7 +88,8 @@ fn a_repeated_tick_is_refused_also_after_a_restart_and_a_restore() {
 #[test]
 fn storing_again_changes_nothing_and_a_new_expression_keeps_an_overdue_tick() {
     let mut state = with_schedule();
-    let (before, tick) = (schedule(&state), next_tick(&state));
+    let before = schedule(&state);
+    let tick = next_tick(&state);
     for wall_ms in [50, 5_000] {
         command(&mut state, store(&[NAME], OF_GROUP, ("first", wall_ms))).unwrap();
         assert_eq!(schedule(&state), before);
@@ -103,14 +104,12 @@ fn storing_again_changes_nothing_and_a_new_expression_keeps_an_overdue_tick() {
 #[test]
 fn a_tick_stays_due_while_the_disk_is_full() {
     let mut state = with_schedule();
-    let (tick, full) = (
-        next_tick(&state),
-        DiskShares {
-            is_disk_full: true,
-            used_up: [Holder::Events(TOPIC)].into(),
-            ..DiskShares::default()
-        },
-    );
+    let tick = next_tick(&state);
+    let full = DiskShares {
+        is_disk_full: true,
+        used_up: [Holder::Events(TOPIC)].into(),
+        ..DiskShares::default()
+    };
     command(&mut state, Command::SetDiskShares(full)).unwrap();
     assert_eq!(command(&mut state, tick.clone()), Err(Refused::DiskFull));
     command(&mut state, Command::SetDiskShares(DiskShares::default())).unwrap();
@@ -119,7 +118,8 @@ fn a_tick_stays_due_while_the_disk_is_full() {
 
 #[test]
 fn a_schedule_needs_its_topic_and_ends_with_its_group() {
-    let (mut state, topic) = (with_schedule(), TopicId::new(2));
+    let mut state = with_schedule();
+    let topic = TopicId::new(2);
     command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
     command(&mut state, store(&["report"], (None, topic), ("", 0))).unwrap();
     for (removal, name) in [
@@ -145,7 +145,8 @@ fn a_schedule_needs_its_topic_and_ends_with_its_group() {
 
 #[test]
 fn a_group_a_credential_and_the_cluster_have_their_limits() {
-    let (mut state, name) = (StateMachine::new(), CredentialName::new("greedy").unwrap());
+    let mut state = StateMachine::new();
+    let name = CredentialName::new("greedy").unwrap();
     let groups: Vec<_> = names("group", 6).iter().map(|it| GroupName::new(it).unwrap()).collect();
     let consume = groups.iter().map(|it| (it.clone(), Default::default())).collect();
     let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
@@ -158,7 +159,8 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
     let exceeded = ShareExceeded { share: Share::Schedules, limit: 500 };
     for (number, group) in (1..).zip(groups) {
         let own = names(&format!("{group}.job"), GROUP_SCHEDULES_MAX + 1);
-        let (topics, types) = (vec![group.tick_topic().unwrap()], DeclaredTypes::default());
+        let topics = vec![group.tick_topic().unwrap()];
+        let types = DeclaredTypes::default();
         let create =
             Command::CreateGroup { name: group, topics, start: GroupStart::Earliest, types };
         command(&mut state, create.on_behalf_of(Some(&name))).unwrap();
@@ -171,7 +173,8 @@ fn a_group_a_credential_and_the_cluster_have_their_limits() {
         assert_eq!(refused, (number == 6).then(|| exceeded.into()));
     }
     command(&mut state, Command::CreateTopic { name: TopicName::new("reports").unwrap() }).unwrap();
-    let (owner, rest) = ((None, state.last_topic_id()), names("job", SCHEDULES_MAX - 499));
+    let owner = (None, state.last_topic_id());
+    let rest = names("job", SCHEDULES_MAX - 499);
     assert_eq!(
         command(&mut state, store(&rest, owner, ("", 0))),
         Err(ScheduleRefused::TooMany.into())

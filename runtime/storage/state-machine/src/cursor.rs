@@ -58,7 +58,8 @@ impl Cursor {
 
     /// Settles events; repeats have no effect.
     pub(crate) fn ack(&mut self, events: Range<Offset>) {
-        let (mut start, mut end) = (events.start.max(self.floor), events.end);
+        let mut start = events.start.max(self.floor);
+        let mut end = events.end;
         if end <= start {
             return;
         }
@@ -87,7 +88,8 @@ impl Cursor {
     pub(crate) fn n_acked_in(&self, events: Range<Offset>) -> u64 {
         let floor = self.floor.clamp(events.start, events.end.max(events.start));
         let above = self.ranges.iter().map(|(start, &end)| {
-            let (start, end) = (start.max(events.start), end.min(events.end));
+            let start = start.max(events.start);
+            let end = end.min(events.end);
             if start < end { end.since(start) } else { 0 }
         });
         floor.since(events.start) + above.sum::<u64>()
@@ -144,10 +146,11 @@ impl TryFrom<EncodedCursor> for Cursor {
     fn try_from(EncodedCursor { floor, lengths }: EncodedCursor) -> Result<Self, Self::Error> {
         const INVALID: &str = "a cursor has a length that is zero, too large or truncated";
         let mut cursor = Self::new(floor);
-        let (mut rest, mut end) = (lengths.as_slice(), floor);
+        let mut rest = lengths.as_slice();
+        let mut end = floor;
         while !rest.is_empty() {
             let mut after = |offset: Offset| {
-                offset.checked_plus(take_length(&mut rest).filter(|length| 0 < *length)?)
+                offset.checked_plus(take_length(&mut rest).filter(|length| *length > 0)?)
             };
             let start = after(end).ok_or(INVALID)?;
             end = after(start).ok_or(INVALID)?;
@@ -160,7 +163,7 @@ impl TryFrom<EncodedCursor> for Cursor {
 
 /// Appends a number in LEB128: seven bits in each byte, whose high bit says that more follow.
 fn put_length(mut length: u64, bytes: &mut Vec<u8>) {
-    while 0x80 <= length {
+    while length >= 0x80 {
         bytes.push(length as u8 | 0x80);
         length >>= 7;
     }

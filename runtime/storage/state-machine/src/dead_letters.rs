@@ -121,13 +121,15 @@ impl DeadLetters {
         quota: &mut Quota,
     ) -> Option<DeadLetterRow> {
         if let Some(redriving) = self.end_redrive((row.topic, row.offset), quota) {
-            (row.records, row.original) = (redriving.records, redriving.original);
+            row.records = redriving.records;
+            row.original = redriving.original;
         } else if !self.has_room(row.n_bytes()) {
             return None;
         }
         let rows = self.stored.entry(row.topic).or_default();
         rows.totals = rows.totals.plus(DeadLetterTotals::one(row.n_bytes()));
-        (rows.end, rows.added_at) = (rows.end.max(row.offset.next()), row.added_at);
+        rows.end = rows.end.max(row.offset.next());
+        rows.added_at = row.added_at;
         Some(row)
     }
 
@@ -181,7 +183,8 @@ impl DeadLetters {
     /// [`Self::redrive_room`].
     pub(crate) fn redrive(&mut self, row: DeadLetterRow, quota: &mut Quota) -> RedrivenEvent {
         let DeadLetterRow { topic, offset, records, original, .. } = row;
-        let (order, failures) = (self.n_ever_redriven, FailureRecord::default());
+        let order = self.n_ever_redriven;
+        let failures = FailureRecord::default();
         let redriving = Redriving { order, failures, records, original };
         assert!(quota.reserve_redriven(redriving.n_bytes()), "checked by the caller");
         self.redriven_bytes += redriving.n_bytes();
@@ -278,7 +281,7 @@ impl DeadLetters {
     /// Validates decoded dead letters and reserves the memory of the redriven events.
     pub(crate) fn is_sound(&self, quota: &mut Quota) -> bool {
         let n_bytes = self.redriven.values().map(Redriving::n_bytes).sum();
-        self.stored.values().all(|rows| 0 < rows.totals.n_rows)
+        self.stored.values().all(|rows| rows.totals.n_rows > 0)
             && self.redriven_bytes == n_bytes
             && quota.reserve_redriven(n_bytes)
     }

@@ -41,7 +41,8 @@ fn with_rows(n_rows: u64) -> (StateMachine, Vec<DeadLetterRow>) {
 }
 
 fn edit(state: &StateMachine, row: &DeadLetterRow, payload_bytes: usize) -> Command {
-    let (n_bytes_before, edited) = (row.n_bytes(), row.clone().edited(section(payload_bytes)));
+    let n_bytes_before = row.n_bytes();
+    let edited = row.clone().edited(section(payload_bytes));
     Command::EditDeadLetter { group: GROUP, read_at: state.applied(), n_bytes_before, edited }
 }
 
@@ -49,7 +50,8 @@ fn edit(state: &StateMachine, row: &DeadLetterRow, payload_bytes: usize) -> Comm
 /// event must keep its quota, and other groups must not be affected.
 #[test]
 fn each_group_has_a_quota() {
-    let ((mut state, rows), event) = (with_rows(4), section(1));
+    let (mut state, rows) = with_rows(4);
+    let event = section(1);
     let n_bytes = 5 * quota_bytes(&event, None);
     command(&mut state, Command::SetDeadLetterQuota { group: GROUP, n_bytes }).unwrap();
     assert_eq!(add_dead_letter(&mut state, 4, &event).unwrap().message.len(), MESSAGE_BYTES_MAX);
@@ -123,7 +125,9 @@ fn size_of_redriven_events_is_limited() {
 #[test]
 fn a_row_leaves_once() {
     let (mut state, rows) = with_rows(3);
-    let (group, read_at, row) = (GROUP, state.applied(), &rows[2]);
+    let group = GROUP;
+    let read_at = state.applied();
+    let row = &rows[2];
     let dead_letters = DeadLetterCount { read_at, totals: DeadLetterTotals::one(row.n_bytes()) };
     let commands = [
         Command::Redrive { group, read_at, dead_letters: vec![row.clone()] },
@@ -158,7 +162,8 @@ fn an_edit_must_fit_beside_its_original() {
     let mut state = with_events(1);
     let row = add_dead_letter(&mut state, 0, &section(700_000)).unwrap();
     let room = DEAD_LETTER_BYTES_MAX - row.clone().edited(section(0)).n_bytes() as usize;
-    let (too_large, largest) = (edit(&state, &row, room + 1), edit(&state, &row, room));
+    let too_large = edit(&state, &row, room + 1);
+    let largest = edit(&state, &row, room);
     let n_bytes = DEAD_LETTER_BYTES_MAX as u64 + 1;
     assert_eq!(command(&mut state, too_large), Err(Refused::DeadLetterTooLarge { n_bytes }));
     command(&mut state, largest).unwrap();

@@ -24,7 +24,7 @@ impl StateMachine {
                 (Holder::DeadLetters(id), group.dead_letters.held_bytes()),
             ]
         });
-        events.chain(scheduled).chain(of_groups).filter(|&(_, n_bytes)| 0 < n_bytes)
+        events.chain(scheduled).chain(of_groups).filter(|&(_, n_bytes)| n_bytes > 0)
     }
 
     /// The credential that has created the topic of this holder under its prefix. All such topics of a credential

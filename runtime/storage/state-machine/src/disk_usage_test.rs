@@ -46,12 +46,12 @@ fn only_the_largest_topic_is_refused_until_there_is_clearly_room() {
 
 #[test]
 fn a_full_disk_takes_only_a_few_dead_letters() {
-    let (mut state, event) =
-        (with_events(10_000), records(TOPIC, 1, ProducerId::NONE, Sequence::new(0)));
+    let mut state = with_events(10_000);
+    let event = records(TOPIC, 1, ProducerId::NONE, Sequence::new(0));
     decide(&mut state, 0);
     let refused =
         (0..10_000).find(|&offset| add_dead_letter(&mut state, offset, &event).is_err()).unwrap();
-    assert!(100 < refused, "{refused}");
+    assert!(refused > 100, "{refused}");
     assert_eq!(add_dead_letter(&mut state, refused, &event), Err(OutcomeRefused::DeadLettersFull));
     decide(&mut state, 1);
     add_dead_letter(&mut state, refused, &event).unwrap();

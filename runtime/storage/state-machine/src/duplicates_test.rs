@@ -81,7 +81,8 @@ fn advance_to(state: &mut StateMachine, ts_ms: u64) {
 #[test]
 fn each_check_compares_its_fields_and_no_others() {
     let header = |name| headers::encode([(name, "x")].into_iter()).unwrap();
-    let (source, other) = (header(headers::SOURCE), header("attempt"));
+    let source = header(headers::SOURCE);
+    let other = header("attempt");
     let is_stored_with_each_check = [
         (EVENT, [true, false, false, false]),
         (NewEvent { headers: &other, ..EVENT }, [true, false, false, false]),
@@ -142,7 +143,8 @@ fn a_small_event_beside_a_compressed_duplicate_leaves_a_sound_checkpoint() {
 #[ignore = "takes seconds"]
 fn too_many_ids_shorten_the_window() {
     let mut state = with_two_topics();
-    let (first_ms, empty_bytes) = (state.ts_ms(), state.encode().len());
+    let first_ms = state.ts_ms();
+    let empty_bytes = state.encode().len();
     let ids = names("id", DUPLICATE_WINDOW_IDS_MAX);
     let events = with_ids(&ids);
     assert!(publish(&mut state, TOPIC, &events, Id));
@@ -181,14 +183,16 @@ fn a_damaged_section_with_chosen_ids_is_refused() {
 #[test]
 fn a_scheduled_id_is_stored_once_unless_it_was_cancelled() {
     let mut state = with_two_topics();
-    let (later, other) = (NewEvent { time_ms: 99, ..EVENT }, NewEvent { id: "f", ..EVENT });
+    let later = NewEvent { time_ms: 99, ..EVENT };
+    let other = NewEvent { id: "f", ..EVENT };
     assert!(publish(&mut state, TOPIC, &[EVENT], Id));
     assert_eq!(schedule(&mut state, TOPIC, &[EVENT, later, other]), [(1, EVENT.time_ms)]);
     assert_eq!(state.n_scheduled(), 2);
-    let (key, id) = (ScheduleKey { at_ms: EVENT.time_ms, sequence: 1 }, EVENT.id.to_owned());
+    let key = ScheduleKey { at_ms: EVENT.time_ms, sequence: 1 };
+    let id = EVENT.id.to_owned();
     let event_bytes = EVENT.encoded_bytes() as u32;
-    let (read_at, events) =
-        (state.applied(), vec![ScheduledRef { topic: TOPIC, key, id, event_bytes }]);
+    let read_at = state.applied();
+    let events = vec![ScheduledRef { topic: TOPIC, key, id, event_bytes }];
     command(&mut state, Command::RemoveScheduled { read_at, events, released: Vec::new() })
         .unwrap();
     assert_eq!(schedule(&mut state, TOPIC, &[later, other]), [(1, other.time_ms)]);
@@ -212,7 +216,8 @@ fn an_id_is_a_duplicate_for_as_long_as_its_event_waits() {
 
 #[test]
 fn a_removed_topic_frees_the_room_of_its_waiting_ids() {
-    let (mut state, ids) = (with_two_topics(), names("id", WAITING_MAX));
+    let mut state = with_two_topics();
+    let ids = names("id", WAITING_MAX);
     command(&mut state, Command::CreateTopic { name: "old".to_owned().try_into().unwrap() })
         .unwrap();
     let topic = state.last_topic_id();
@@ -230,7 +235,8 @@ fn release_first(state: &mut StateMachine, topics: &[TopicId]) {
         id: EVENT.id.to_owned(),
         event_bytes: EVENT.encoded_bytes() as u32,
     });
-    let (read_at, events) = (state.applied(), events.collect());
+    let read_at = state.applied();
+    let events = events.collect();
     let released = vec![finish(builder(&[EVENT], Off), topics[0]).to_vec()];
     command(state, Command::RemoveScheduled { read_at, events, released }).unwrap();
 }
@@ -252,7 +258,8 @@ fn a_published_event_cannot_pass_for_the_event_of_a_group() {
     let event = NewEvent { headers: &source, ..EVENT };
     assert!(publish(&mut state, TOPIC, &[event], Id));
     let emitted = vec![finish(builder(&[event, event], Id), TOPIC)];
-    let (offset, epoch) = (Offset::ZERO, GroupEpoch::FIRST);
+    let offset = Offset::ZERO;
+    let epoch = GroupEpoch::FIRST;
     let transaction = Transaction { group: GROUP, topic: TOPIC, offset, epoch, emitted };
     let effects = apply(&mut state, SectionKind::Transaction, &transaction.encode());
     let [Effect::Accepted(_), Effect::DuplicateEmitted { group, .. }, _] = effects[..] else {

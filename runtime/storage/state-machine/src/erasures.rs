@@ -61,11 +61,12 @@ impl Erasures {
 
     /// Adds an erasure, after [`Self::check_room`].
     pub(crate) fn add(&mut self, erasure: Arc<Erasure>) {
-        (self.last_entry, self.newest_ms) = (erasure.index, erasure.ts_ms);
+        self.last_entry = erasure.index;
+        self.newest_ms = erasure.ts_ms;
         Arc::make_mut(&mut self.pending).push(erasure);
         let mut used_bytes = n_bytes(&self.pending) + n_bytes(&self.wiped);
         let in_the_way = self.wiped.iter().take_while(|erasure| {
-            let is_full = ALL_ERASURES_BYTES_MAX < used_bytes;
+            let is_full = used_bytes > ALL_ERASURES_BYTES_MAX;
             used_bytes -= erasure.scope.n_bytes();
             is_full
         });

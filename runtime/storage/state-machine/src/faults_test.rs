@@ -20,7 +20,8 @@ const PRODUCER: ProducerId = ProducerId::new([7; 16]);
 fn send(state: &mut StateMachine, sequence: u64) -> (Result<OffsetRange>, Option<OffsetRange>) {
     let n_events = sequence as u32 % 3 + 1;
     let section = records(TOPIC, n_events, PRODUCER, Sequence::new(sequence));
-    let (mut answer, mut stored) = (None, None);
+    let mut answer = None;
+    let mut stored = None;
     for effect in apply(state, SectionKind::Records, &section) {
         match effect {
             Effect::BatchReply(BatchReply { result, .. }) => answer = Some(result),
@@ -124,7 +125,7 @@ proptest! {
                         prop_assert_eq!(expected.get(), next);
                     }
                     // If the producer is unknown, only its first batch may be stored.
-                    Err(Refused::ProducerExpired) => prop_assert!(next == 0 && 0 < sequence),
+                    Err(Refused::ProducerExpired) => prop_assert!(next == 0 && sequence > 0),
                     Err(other) => prop_assert!(false, "{:?}", other),
                 }
                 let is_stored = sequence < log.len() as u64;

@@ -47,10 +47,11 @@ impl StateMachine {
         let whole = self.size_up_to(&self.purge_point(), is_kept);
         let is_wasteful = |purged: Size| {
             let garbage_bytes = whole.garbage_bytes.saturating_sub(purged.garbage_bytes);
-            garbage_min < garbage_bytes
+            garbage_bytes > garbage_min
                 && (whole.all_bytes - purged.all_bytes) / tolerated_share < garbage_bytes
         };
-        let (mut due, mut purged) = (None, Size { all_bytes: 0, garbage_bytes: 0 });
+        let mut due = None;
+        let mut purged = Size { all_bytes: 0, garbage_bytes: 0 };
         for point in self.purge_points.iter().filter(|point| self.purged < point.index) {
             if !is_older(point, FOLLOWER_MS) && self.log_bytes - point.log_bytes < FOLLOWER_BYTES {
                 break;
@@ -61,7 +62,8 @@ impl StateMachine {
             // This bounds the time for which expired events stay on the disk of a quiet cluster.
             let is_stale = is_older(point, millis(retention.age).saturating_mul(2));
             if is_cheap || is_stale || is_wasteful(purged) {
-                (due, purged) = (Some(point.index), size);
+                due = Some(point.index);
+                purged = size;
             }
         }
         due
@@ -72,7 +74,8 @@ impl StateMachine {
     pub fn due_archiving(&self, age: Duration, now_ms: u64, spare_bytes: u64) -> Option<LogIndex> {
         let age_ms = millis(age).max(FOLLOWER_MS);
         let points = self.purge_points.iter().filter(|point| self.purged < point.index);
-        let (mut due, mut copied_bytes) = (None, 0);
+        let mut due = None;
+        let mut copied_bytes = 0;
         for point in points.take_while(|point| point.ts_ms.saturating_add(age_ms) <= now_ms) {
             let size = self.size_up_to(point, |_| true);
             let n_bytes = (size.all_bytes - size.garbage_bytes).saturating_sub(copied_bytes);
@@ -80,7 +83,7 @@ impl StateMachine {
                 break;
             }
             copied_bytes += n_bytes;
-            due = Some(point.index).filter(|_| 0 < copied_bytes);
+            due = Some(point.index).filter(|_| copied_bytes > 0);
         }
         due
     }

@@ -151,8 +151,8 @@ impl Group {
 
     /// Redriven events count too.
     pub(crate) fn has_dead_letters_of(&self, topic: TopicId) -> bool {
-        0 < self.dead_letters.stored_of(topic).n_rows
-            || 0 < self.dead_letters.n_redriven_from(topic, Offset::ZERO)
+        self.dead_letters.stored_of(topic).n_rows > 0
+            || self.dead_letters.n_redriven_from(topic, Offset::ZERO) > 0
     }
 
     /// How often this incarnation was removed from the group.
@@ -394,7 +394,8 @@ impl Group {
         topics: &Topics,
         quota: &mut Quota,
     ) -> Result<DeadLetterRow, OutcomeRefused> {
-        let (topic, offset) = (dead_letter.topic, dead_letter.offset);
+        let topic = dead_letter.topic;
+        let offset = dead_letter.offset;
         match epoch {
             Some(epoch) => self.check(topic, offset, epoch, topics)?,
             None => self.check_open(topic, offset, topics)?,
@@ -419,7 +420,8 @@ impl Group {
         let subscription =
             self.subscriptions.get_mut(&topic).ok_or(Refused::NoSuchTopic { topic })?;
         let found = topics.get(topic).ok_or(Refused::NoSuchTopic { topic })?;
-        let (start, end) = (found.start, found.end);
+        let start = found.start;
+        let end = found.end;
         if to < start || end < to {
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
@@ -469,7 +471,8 @@ impl Group {
 
     /// The effect of a change of members.
     pub(crate) fn members_changed(&self, group: GroupId) -> Effect {
-        let (epoch, members) = (self.epoch, self.members());
+        let epoch = self.epoch;
+        let members = self.members();
         Effect::MembersChanged { group, epoch, members, removals: self.removal_counts() }
     }
 
@@ -493,7 +496,7 @@ impl Group {
                 .is_some_and(|found| subscription.is_sound(found.start..found.end, quota))
         }) && self.poison_events.iter().all(|(&(topic, offset), &n_crashes)| {
             let is_open = self.check_open(topic, offset, topics).is_ok();
-            0 < n_crashes && is_open && quota.reserve_poison_event()
+            n_crashes > 0 && is_open && quota.reserve_poison_event()
         }) && self.dead_letters.is_sound(quota)
             && self.left_topics.iter().all(|(&topic, cursor)| cursor.is_sound(topics.end(topic)))
             && self.matched_topics.iter().all(|topic| self.subscriptions.contains_key(topic))

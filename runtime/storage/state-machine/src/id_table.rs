@@ -146,7 +146,7 @@ impl IdTable {
 
     /// Removes one id if the table has more than `n_max`.
     pub(crate) fn evict(&mut self, n_max: usize) -> Option<KnownId> {
-        let &(_, share) = self.shares_by_size.last().filter(|_| n_max < self.queue.len())?;
+        let &(_, share) = self.shares_by_size.last().filter(|_| self.queue.len() > n_max)?;
         let end_of_share = (share, usize::MAX, TopicId::default());
         let &(.., topic) = self.topics_by_size.range(..end_of_share).next_back()?;
         self.remove_oldest_of(topic)
@@ -173,7 +173,8 @@ impl IdTable {
     /// Changes the ids of a topic, and keeps the orders by size in step.
     fn change_topic(&mut self, topic: TopicId, change: impl FnOnce(&mut ChunkedMap<()>)) {
         let ids = self.topics.get_mut(&topic).expect("every id has its topic");
-        let (share, n_before) = (ids.share, ids.numbers.len());
+        let share = ids.share;
+        let n_before = ids.numbers.len();
         change(&mut ids.numbers);
         let n_after = ids.numbers.len();
         self.topics_by_size.remove(&(share, n_before, topic));

@@ -88,7 +88,8 @@ fn totals(state: &StateMachine) -> Option<StateTotals> {
 
 #[test]
 fn refused_transaction_changes_nothing_and_harms_no_other() {
-    let (mut state, new) = (stateful(), || (Bytes::new(), row(&[])));
+    let mut state = stateful();
+    let new = || (Bytes::new(), row(&[]));
     let first = section(GroupEpoch::FIRST, vec![transaction("a", &[0], new())]);
     apply(&mut state, SectionKind::KeyTransactions, &first);
     let stale = section(GroupEpoch::ZERO, vec![transaction("b", &[1], new())]);
@@ -121,7 +122,8 @@ fn index_of_timers_gets_only_the_differences() {
     let mut state = stateful();
     let rows = (row(&["kept", "old"]), row(&["kept", "new"]));
     let body = section(GroupEpoch::FIRST, vec![transaction("a", &[0], rows)]);
-    let (table, key) = (Table::Timers(GROUP), |name| timer(name).index_key(b"a"));
+    let table = Table::Timers(GROUP);
+    let key = |name| timer(name).index_key(b"a");
     let expected = [
         StoreWrite::Delete { table, key: key("old") },
         StoreWrite::Put { table, key: key("new"), value: Bytes::new() },
@@ -152,7 +154,8 @@ fn removed_group_leaves_no_rows_and_no_timer_topic() {
 fn seek_needs_consent_to_repeat_an_event() {
     let mut state = after_first_event(&[], row(&[]));
     let mut seek = |to, keeps_state| {
-        let (to, dead_letters) = (Offset::new(to), Default::default());
+        let to = Offset::new(to);
+        let dead_letters = Default::default();
         command(
             &mut state,
             Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state },
@@ -197,14 +200,16 @@ fn rollback_keeps_the_type_of_timers_while_there_are_timers() {
 
 #[test]
 fn timer_topic_drops_no_events() {
-    let (mut state, retention) = (stateful(), TopicRetention { drops: true, ..Default::default() });
+    let mut state = stateful();
+    let retention = TopicRetention { drops: true, ..Default::default() };
     let mut set = |topic| command(&mut state, Command::SetRetention { topic, retention }).err();
     assert_eq!([set(TopicId::new(2)), set(TOPIC)], [Some(Refused::DropsTimers), None]);
 }
 
 #[test]
 fn timer_topic_is_closed_to_publishers_and_other_groups() {
-    let (mut state, timers) = (stateful(), TopicId::new(2));
+    let mut state = stateful();
+    let timers = TopicId::new(2);
     let name = state.topic_name(timers).unwrap().clone();
     let closed = Some(Refused::from(Forbidden::InternalTopic { topic: name.clone() }));
     assert_eq!(create_group(&mut state, "other", &[name.to_string()]).err(), closed);
@@ -212,7 +217,8 @@ fn timer_topic_is_closed_to_publishers_and_other_groups() {
     apply(&mut state, SectionKind::Records, &emitted(timers, 1));
     assert_eq!(state.topics.end(timers), Offset::ZERO);
     let mut fire = |topic| {
-        let (index_keys, records) = (Vec::new(), emitted(topic, 1).to_vec());
+        let index_keys = Vec::new();
+        let records = emitted(topic, 1).to_vec();
         command(&mut state, Command::FireTimers { group: GROUP, index_keys, records }).err()
     };
     assert_eq!([fire(timers), fire(TOPIC)], [None, Some(Refused::Malformed)]);
@@ -236,7 +242,8 @@ fn id_that_two_handlers_schedule_is_stored_once() {
         emitted: vec![later.clone()],
         ..transaction(key, &[offset], (Bytes::new(), row(&[])))
     };
-    let (mut state, both) = (stateful(), vec![scheduling("a", 0), scheduling("b", 1)]);
+    let mut state = stateful();
+    let both = vec![scheduling("a", 0), scheduling("b", 1)];
     apply(&mut state, SectionKind::KeyTransactions, &section(GroupEpoch::FIRST, both));
     assert_eq!((totals(&state).unwrap().n_keys, state.n_scheduled()), (2, 1));
 }

@@ -83,7 +83,7 @@ impl Losses {
             record.loss.n_events = record.loss.n_events.saturating_add(earlier.loss.n_events);
             record.first_wall_ms = earlier.first_wall_ms;
         }
-        if LOSSES_MAX <= records.len() {
+        if records.len() >= LOSSES_MAX {
             records.pop_front();
         }
         records.push_back(record);

@@ -229,7 +229,9 @@ fn outcome() -> impl Strategy<Value = Op> {
     let emitted =
         prop::collection::vec((topic_number(), prop_oneof![1 => Just(0), 9 => 1_u32..3]), 0..3);
     let dead_letters = prop::collection::vec((topic_number(), offset), 0..16);
-    let (edited, seek, event_ref_2) = (event_ref.clone(), event_ref.clone(), event_ref.clone());
+    let edited = event_ref.clone();
+    let seek = event_ref.clone();
+    let event_ref_2 = event_ref.clone();
     let reaction = prop::collection::vec((topic_number(), 1_u32..3), 0..3);
     let n_left = prop_oneof![3 => Just(0_u64), 2 => 1_u64..4];
     let payload = prop_oneof![Just(b"p".to_vec()), prop::collection::vec(0_u8..2, 0..2)];
@@ -416,7 +418,8 @@ fn entries() -> impl Strategy<Value = Entries> {
 
 /// Entries that mostly add and remove dead letters, which is rare among all operations.
 fn dead_letter_entries() -> impl Strategy<Value = Entries> {
-    let (start, types) = (GroupStart::Earliest, DeclaredTypes::default());
+    let start = GroupStart::Earliest;
+    let types = DeclaredTypes::default();
     let group = Op::CreateGroup { name: 0, topics: vec![0, 1], start, types };
     let records = |topic| Op::Records { producer: 0, behind: 3, topic, n_events: 10 };
     let setup = (0, vec![group, records(1), records(2)], false);
@@ -492,7 +495,8 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
             (SectionKind::Transaction, transaction.encode())
         }
         Op::Finish { group, topic, n_left } => {
-            let (group, topic) = (GroupId::new(group), TopicId::new(topic));
+            let group = GroupId::new(group);
+            let topic = TopicId::new(topic);
             let n_settled = model.end(topic).unwrap_or(9).saturating_sub(n_left);
             let range = AckRange { start: Offset::ZERO, len: n_settled as u32 };
             let ranges = if n_settled == 0 { Vec::new() } else { vec![range] };
@@ -513,7 +517,9 @@ fn section(op: &Op, model: &Model) -> (SectionKind, Bytes) {
 }
 
 fn poison_event((group, topic, offset, n_crashes): (u32, u32, u64, u32)) -> PoisonEvent {
-    let (group, topic, offset) = (GroupId::new(group), TopicId::new(topic), Offset::new(offset));
+    let group = GroupId::new(group);
+    let topic = TopicId::new(topic);
+    let offset = Offset::new(offset);
     PoisonEvent { group, topic, offset, n_crashes }
 }
 
@@ -560,7 +566,8 @@ fn command(op: Op, model: &Model) -> Command {
             Command::CreateGroup { name: group_name(name), topics, start, types }
         }
         Op::Join { group, node, incarnation, n_removals } => {
-            let (group, node) = (GroupId::new(group), NodeId::new(node));
+            let group = GroupId::new(group);
+            let node = NodeId::new(node);
             Command::join(group, node, Incarnation::new(incarnation), n_removals)
         }
         Op::Leave { group, node, incarnation } => Command::LeaveGroup {
@@ -633,7 +640,8 @@ fn publishing_command(op: Op, model: &Model) -> Command {
 /// Commands that describe dead letters, as their proposer has read them.
 fn command_after_read(op: Op, model: &Model) -> Command {
     let read = |group, lag, is_wanted: &dyn Fn((u32, u64)) -> bool| {
-        let (group, (read_at, rows)) = (GroupId::new(group), model.read_dead(lag));
+        let group = GroupId::new(group);
+        let (read_at, rows) = model.read_dead(lag);
         let rows = rows.into_iter().filter(|(of, _)| *of == group).map(|(_, row)| row);
         let rows: Vec<_> =
             rows.filter(|row| is_wanted((row.topic.get(), row.offset.get()))).collect();
@@ -667,7 +675,8 @@ fn command_after_read(op: Op, model: &Model) -> Command {
             let row =
                 rows.into_iter().cycle().nth(offset as usize).unwrap_or_else(|| made_up(topic));
             let records = edited_records(row.topic, &payload, is_other);
-            let (n_bytes_before, edited) = (row.n_bytes(), row.edited(records));
+            let n_bytes_before = row.n_bytes();
+            let edited = row.edited(records);
             Command::EditDeadLetter { group, read_at, n_bytes_before, edited }
         }
         other => panic!("{other:?} reads no dead letters"),
@@ -732,7 +741,8 @@ fn records_with_chosen_ids(
     let mut rng = SplitMix::new(sequence.get() << 8 | u64::from(n_events));
     let mut builder = RecordsBuilder::with_capacity(0);
     for _ in 0..2 * n_events {
-        let (id, check) = (format!("c{}", rng.below(12)), DuplicateCheck::of_id(rng.below(4) != 0));
+        let id = format!("c{}", rng.below(12));
+        let check = DuplicateCheck::of_id(rng.below(4) != 0);
         let payload = &b"ppp"[rng.below(3) as usize..];
         let event =
             NewEvent { id: &id, kind: "t.v1", key: b"k", time_ms: 0, headers: b"", payload };
@@ -786,8 +796,9 @@ fn compare_doctored(
     doctor: fn(&mut Op),
     report: &mut impl FnMut(&Effect),
 ) -> StateMachine {
-    let (mut model, mut state, mut restarted) =
-        (Model::default(), StateMachine::new(), StateMachine::new());
+    let mut model = Model::default();
+    let mut state = StateMachine::new();
+    let mut restarted = StateMachine::new();
     let mut checkpoint = (state.clone(), state.encode());
     let mut dead_letters = StoredDeadLetters::new();
     for (number, (step_ms, ops, restarts)) in (1..).zip(entries) {
@@ -1024,7 +1035,8 @@ mod slow {
     fn random_entries_cause_every_kind_of_effect() {
         let mut runner = TestRunner::deterministic();
         let mut seen: BTreeMap<String, u32> = BTreeMap::new();
-        let (mut n_purged, mut n_edited) = (0, 0);
+        let mut n_purged = 0;
+        let mut n_edited = 0;
         for run in 0..330 {
             let entries = if run < 300 { entries().boxed() } else { dead_letter_entries().boxed() };
             let entries = entries.new_tree(&mut runner).unwrap().current();
@@ -1034,11 +1046,11 @@ mod slow {
                 write_dead_letters(&mut rows, effect);
             });
             n_edited += rows.values().filter(|row| row.original.is_some()).count();
-            n_purged += state.topics().filter(|topic| Offset::ZERO < topic.start).count();
+            n_purged += state.topics().filter(|topic| topic.start > Offset::ZERO).count();
         }
-        assert!(20 < n_purged, "too few trims deleted events: {n_purged}");
-        assert!(20 < seen["Redriven"], "too few dead letters were redriven: {seen:#?}");
-        assert!(5 < n_edited, "too few dead letters were edited: {n_edited}");
+        assert!(n_purged > 20, "too few trims deleted events: {n_purged}");
+        assert!(seen["Redriven"] > 20, "too few dead letters were redriven: {seen:#?}");
+        assert!(n_edited > 5, "too few dead letters were edited: {n_edited}");
         let missing: Vec<_> = KINDS.iter().filter(|&&kind| !seen.contains_key(kind)).collect();
         assert!(missing.is_empty(), "never occurred: {missing:?}; seen: {seen:#?}");
     }

@@ -117,7 +117,8 @@ pub(super) fn records(
     let mut builder = RecordsBuilder::with_capacity(0);
     for number in 0..n_events {
         let id = format!("e{number}");
-        let (kind, headers) = ("t.v1", b"".as_slice());
+        let kind = "t.v1";
+        let headers = b"".as_slice();
         builder.push(&NewEvent { id: &id, kind, key: b"k", time_ms: 0, headers, payload: b"p" });
     }
     builder.finish(topic, producer, sequence)
@@ -230,7 +231,8 @@ impl Model {
 
     fn apply_records(&mut self, at: u32, body: Bytes) -> Result<(), Refused> {
         let records = Records::parse(body.clone()).map_err(|_| Refused::Malformed)?;
-        let (producer, sequence) = (records.producer, records.sequence);
+        let producer = records.producer;
+        let sequence = records.sequence;
         if producer == ProducerId::NONE {
             return self.accept(at, body).map(|_| ());
         }
@@ -239,7 +241,8 @@ impl Model {
         if let Some(producer) = self.producers.get_mut(&producer) {
             producer.last_batch_ms = ts_ms;
         }
-        let (number, next) = (sequence.get(), self.next_sequence(producer));
+        let number = sequence.get();
+        let next = self.next_sequence(producer);
         let result = if !is_known && number > 0 {
             Err(Refused::ProducerExpired)
         } else if number > next {
@@ -295,10 +298,14 @@ impl Model {
 
     /// Appends the events of a section one by one, except for the duplicates.
     fn accept_chosen(&mut self, at: u32, records: &Records, first: u64) -> Answer {
-        let (topic, mut end) = (records.topic, first);
-        let (mut duplicates, mut events, mut n_skipped) = (Vec::new(), Vec::new(), 0);
+        let topic = records.topic;
+        let mut end = first;
+        let mut duplicates = Vec::new();
+        let mut events = Vec::new();
+        let mut n_skipped = 0;
         for (idx, event) in (0..).zip(records.events().flatten()) {
-            let (n_bytes, check) = (event.encoded_bytes() as u32, event.check);
+            let n_bytes = event.encoded_bytes() as u32;
+            let check = event.check;
             match self.original(topic, event.id()).filter(|_| check != DuplicateCheck::Off) {
                 Some(original) => duplicates.push(Duplicate { idx, original }),
                 None => {
@@ -316,7 +323,8 @@ impl Model {
             let (_, n_skipped_bytes, first, _) = run[0];
             let n_events = run.len() as u32;
             let offset_range = OffsetRange { topic, first: Offset::new(first), n_events };
-            let (index, stored) = (self.index, records.stored());
+            let index = self.index;
+            let stored = records.stored();
             let records = Records::parse(part_of(records, run.iter().map(|it| &it.3))).unwrap();
             n_bytes += records.n_bytes() as u64;
             let accepted = Accepted { offset_range, index, at, n_skipped_bytes, stored, records };
@@ -332,7 +340,8 @@ impl Model {
 
     fn accept(&mut self, at: u32, section: Bytes) -> Answer {
         let records = Records::parse(section.clone()).unwrap();
-        let (topic, n_events) = (records.topic, records.n_events);
+        let topic = records.topic;
+        let n_events = records.n_events;
         if records.check().is_err() || n_events == 0 || records.is_scheduled() {
             return Err(Refused::Malformed);
         }
@@ -377,7 +386,8 @@ impl Model {
 
     fn apply_acks(&mut self, body: Bytes) -> Result<(), Refused> {
         let acks = Acks::parse(body).map_err(|_| Refused::Malformed)?;
-        let (id, topic) = (acks.group, acks.topic);
+        let id = acks.group;
+        let topic = acks.topic;
         let end = self.end(topic).unwrap_or(0);
         for range in acks.ranges {
             let start = range.start.get();
@@ -396,7 +406,8 @@ impl Model {
             self.effects.push(effect);
         }
         for failure in acks.failed_attempts {
-            let (offset, next) = (failure.offset, failure.next);
+            let offset = failure.offset;
+            let next = failure.next;
             let event_ref = (topic, offset.get());
             let effect = match self.refusal(id, event_ref, failure.epoch) {
                 Some(why) => Effect::OutcomeRefused { group: id, topic, offset, why },
@@ -422,7 +433,9 @@ impl Model {
             }
             self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
         }
-        let (group, topic, offset) = (transaction.group, transaction.topic, transaction.offset);
+        let group = transaction.group;
+        let topic = transaction.topic;
+        let offset = transaction.offset;
         let event_ref = (topic, offset.get());
         if let Some(why) = self.refusal(group, event_ref, transaction.epoch) {
             self.effects.push(Effect::OutcomeRefused { group, topic, offset, why });
@@ -442,9 +455,10 @@ impl Model {
 
     /// Appends or schedules a section of a handler.
     fn emit(&mut self, at: u32, section: Bytes) -> Result<(), Refused> {
-        match Records::parse(section.clone()).unwrap().is_scheduled() {
-            true => self.schedule(section).map(drop),
-            false => self.accept(at, section).map(drop),
+        if Records::parse(section.clone()).unwrap().is_scheduled() {
+            self.schedule(section).map(drop)
+        } else {
+            self.accept(at, section).map(drop)
         }
     }
 
@@ -616,7 +630,8 @@ impl Model {
             }
             Command::SkipEvents { events } => Ok(self.skip(&events)),
             Command::Erase { scope, through, cut, is_urgent } => {
-                let (index, ts_ms) = (self.index, self.ts_ms);
+                let index = self.index;
+                let ts_ms = self.ts_ms;
                 self.erase(Erasure { index, through, cut, scope, ts_ms, is_urgent })
             }
             Command::Purge { index } => self.purge(index),
@@ -697,7 +712,8 @@ impl Model {
         let mut effects = Vec::new();
         for DeadLetterRow { topic, offset, .. } in dead_letters {
             let row = found.take_dead((topic, offset.get()), index);
-            let (failures, records) = (FailureRecord::default(), row.records);
+            let failures = FailureRecord::default();
+            let records = row.records;
             let number = found.n_ever_redriven;
             found.n_ever_redriven += 1;
             found.originals.extend(row.original.map(|it| ((topic, offset.get()), it)));
@@ -745,7 +761,7 @@ impl Model {
                 continue;
             }
             found.poison_events.insert(event_ref, n_crashes);
-            found.poison_events.retain(|_, n_crashes| 0 < *n_crashes);
+            found.poison_events.retain(|_, n_crashes| *n_crashes > 0);
             let failures = match found.redriven_idx(event_ref) {
                 Some(idx) => found.redriven[idx].failures,
                 None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
@@ -773,7 +789,7 @@ impl Model {
                 Some(idx) => found.redriven[idx].failures,
                 None => found.failed.get(&event_ref).map(|failed| failed.0).unwrap_or_default(),
             };
-            if 1 < n_crashes {
+            if n_crashes > 1 {
                 let message = "the process crashed while it handled the event".to_owned();
                 let next = failures.next.given_up().map_or(NextAttempt::NOW, |_| failures.next);
                 failures = found.fail(event_ref, (true, next, message), now_ms);
@@ -862,7 +878,8 @@ impl Model {
         topic: TopicId,
         to: Offset,
     ) -> Result<CommandReply, Refused> {
-        let (end, index) = (self.end(topic), self.index);
+        let end = self.end(topic);
+        let index = self.index;
         let start = self.topic_starts.get(&topic).copied().unwrap_or(0);
         let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
         if !found.starts.contains_key(&topic) {
@@ -870,7 +887,8 @@ impl Model {
         }
         let end = end.unwrap();
         if to.get() < start || end < to.get() {
-            let (start, end) = (Offset::new(start), Offset::new(end));
+            let start = Offset::new(start);
+            let end = Offset::new(end);
             return Err(Refused::NoSuchOffset { topic, to, start, end });
         }
         found.starts.insert(topic, to.get());
@@ -898,7 +916,8 @@ impl Model {
     ) -> Result<CommandReply, Refused> {
         let index = self.index;
         let found = self.unchanged(group, read_at)?;
-        let (event_ref, n_before) = ((topic, offset.get()), found.dead_letter_bytes());
+        let event_ref = (topic, offset.get());
+        let n_before = found.dead_letter_bytes();
         let before = found.dead.get(&event_ref).cloned();
         let before = before.ok_or(Refused::NoSuchDeadLetter { topic, offset })?;
         if unchangeable(&after) != unchangeable(&before.records) {
@@ -926,7 +945,8 @@ impl Model {
 
     /// Knows only ages, and groups that are idle at once or never.
     fn trim(&mut self, retention: Retention) -> Result<CommandReply, Refused> {
-        let (mut floors, mut starts) = (Vec::new(), BTreeMap::new());
+        let mut floors = Vec::new();
+        let mut starts = BTreeMap::new();
         for group in self.snapshots() {
             let is_idle =
                 group.members.is_empty() && !group.is_paused && retention.idle_group.is_zero();
@@ -1010,7 +1030,7 @@ impl Model {
         }
         self.end(topic).ok_or(Refused::NoSuchTopic { topic })?;
         self.removed_topics.insert(topic);
-        if 0 < self.scheduled.iter_mut().filter_map(|it| it.take_if(|it| it.topic == topic)).count()
+        if self.scheduled.iter_mut().filter_map(|it| it.take_if(|it| it.topic == topic)).count() > 0
         {
             self.scheduled_removals.push(self.index);
             for table in [Table::Scheduled(topic), Table::ScheduledIds(topic)] {
@@ -1086,7 +1106,8 @@ impl Model {
             DeclaredTypes::Replace(filters) => filters,
         };
         let mut has_changed = known.is_none() || self.groups[idx].filters != before;
-        let (mut is_replayed, mut missed) = (false, Vec::new());
+        let mut is_replayed = false;
+        let mut missed = Vec::new();
         for name in topics {
             let topic = self.ensure_topic(name);
             let end = self.end(topic).unwrap();
@@ -1095,7 +1116,7 @@ impl Model {
             let starts = &mut self.groups[idx].starts;
             let is_new = !starts.contains_key(&topic);
             has_changed |= is_new;
-            if 0 < earliest
+            if earliest > 0
                 && (start == GroupStart::Replay || start == GroupStart::Earliest && is_new)
             {
                 missed.push(Effect::Missed {
@@ -1148,17 +1169,20 @@ impl Model {
         dead_at_ms: u64,
         is_forced: bool,
     ) -> Result<CommandReply, Refused> {
-        let (group, topic, offset) = (dead_letter.group, dead_letter.topic, dead_letter.offset);
+        let group = dead_letter.group;
+        let topic = dead_letter.topic;
+        let offset = dead_letter.offset;
         let records = Records::parse(dead_letter.records.clone().into()).unwrap();
         if records.n_events != 1 {
             return Err(Refused::Malformed);
         }
-        let (event_ref, added_at) = ((topic, offset.get()), self.index);
+        let event_ref = (topic, offset.get());
+        let added_at = self.index;
         let found = self.group(group).ok_or(Refused::NoSuchGroup { group })?;
         let redriven = found.redriven_idx(event_ref).map(|idx| found.redriven[idx].records.clone());
         let n_bytes = (dead_letter.records.len() + DEAD_LETTER_OVERHEAD_BYTES) as u64;
         let is_full =
-            redriven.is_none() && found.dead_letter_bytes_max < found.dead_letter_bytes() + n_bytes;
+            redriven.is_none() && found.dead_letter_bytes() + n_bytes > found.dead_letter_bytes_max;
         let refusal = self.refusal(group, event_ref, dead_letter.epoch);
         let refusal = refusal.filter(|why| !(is_forced && *why == OutcomeRefused::StaleEpoch));
         if let Some(why) = refusal.or(is_full.then_some(OutcomeRefused::DeadLettersFull)) {
@@ -1216,7 +1240,8 @@ impl Model {
                 failures,
             });
             let failed = failed.collect();
-            let (floor, end) = (Offset::new(floor), Offset::new(end));
+            let floor = Offset::new(floor);
+            let end = Offset::new(end);
             SubscriptionSnapshot { topic, floor, acked, failed, end }
         };
         GroupSnapshot {
@@ -1293,7 +1318,8 @@ impl Model {
     fn view(&self, id: GroupId, group: &Group) -> GroupView {
         let snapshot = self.snapshot(id, group);
         let subscription = |subscription: &SubscriptionSnapshot| {
-            let (topic, end) = (subscription.topic, subscription.end);
+            let topic = subscription.topic;
+            let end = subscription.end;
             let waits = |offset: &u64| !group.is_settled((topic, *offset));
             let is_paused = |failed: &FailedEvent| failed.failures.next == NextAttempt::Paused;
             let n_acked_above = subscription.acked.iter().map(|range| u64::from(range.len)).sum();

@@ -66,8 +66,8 @@ impl StateMachine {
             let topics = scope.topics(&self.topics).map(|(topic, _)| topic);
             topics.filter(|topic| !group.subscriptions.contains_key(topic)).collect()
         };
-        let (credentials, scope) =
-            (self.credentials_of(group), self.scope_of(group).unwrap_or_default());
+        let credentials = self.credentials_of(group);
+        let scope = self.scope_of(group).unwrap_or_default();
         let of_each =
             credentials.values().map(|&it| PatternScope::new(&group.name, &group.filters, [it]));
         // Nodes and the clients of operators need no credential.
@@ -91,7 +91,8 @@ impl StateMachine {
 
     /// The pattern through which a group would read a topic again if it unsubscribed from the topic.
     pub fn pattern_for(&self, group: GroupId, topic: TopicId) -> Option<TopicPattern> {
-        let (group, name) = (self.groups.get(&group)?, &self.topics.get(topic)?.name);
+        let group = self.groups.get(&group)?;
+        let name = &self.topics.get(topic)?.name;
         self.scope_of(group).filter(|scope| scope.contains(name))?;
         group.filters.patterns().into_iter().find(|it| it.matches(name)).cloned()
     }

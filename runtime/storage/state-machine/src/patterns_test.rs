@@ -36,9 +36,10 @@ impl Cluster {
             [(GroupName::new("audit").unwrap(), [pattern.parse().unwrap()].into())].into();
         let permissions = Permissions { consume, ..Permissions::default() };
         let verifier = Verifier { stored_key: [0; 32], server_key: [0; 32] };
-        let change = match self.0.credentials.contains_key(credential) {
-            true => CredentialChange::SetPermissions(permissions),
-            false => CredentialChange::Create(Box::new(Credential::new(permissions, verifier, 0))),
+        let change = if self.0.credentials.contains_key(credential) {
+            CredentialChange::SetPermissions(permissions)
+        } else {
+            CredentialChange::Create(Box::new(Credential::new(permissions, verifier, 0)))
         };
         self.change(credential, change);
     }
@@ -49,8 +50,8 @@ impl Cluster {
         pattern: &str,
         start: GroupStart,
     ) -> Result<(), Refused> {
-        let (name, types) =
-            (GroupName::new("audit").unwrap(), DeclaredTypes::Add(filters(pattern, ["*"])));
+        let name = GroupName::new("audit").unwrap();
+        let types = DeclaredTypes::Add(filters(pattern, ["*"]));
         let create = Command::CreateGroup { name, topics: Vec::new(), start, types };
         self.run(create.on_behalf_of(Some(&CredentialName::new(credential).unwrap())))
     }
@@ -72,7 +73,8 @@ impl Cluster {
     }
 
     fn settle(&mut self, topic: &str, offset: u64) {
-        let (topic, offset) = (self.create(topic), Offset::new(offset));
+        let topic = self.create(topic);
+        let offset = Offset::new(offset);
         let group = group_mut(&mut self.0.groups, GROUP).unwrap();
         group.settle(topic, offset..offset.next(), &mut self.0.quota);
     }
@@ -102,7 +104,8 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (pattern, topic) = ("[ab]?\\*", "[ab]{1,2}");
+    let pattern = "[ab]?\\*";
+    let topic = "[ab]{1,2}";
     prop_oneof![
         2 => pattern.prop_map(Op::Declare),
         1 => pattern.prop_map(Op::Forget),
@@ -160,7 +163,7 @@ impl Model {
             }
             Op::SettleNewest(_) => {}
             Op::Remove(topic) => {
-                let is_needed = self.lag(&topic).is_some_and(|lag| 0 < lag);
+                let is_needed = self.lag(&topic).is_some_and(|lag| lag > 0);
                 assert_eq!(cluster.remove(&topic).is_err(), is_needed);
                 self.topics.retain(|name, _| is_needed || *name != topic);
             }
@@ -174,7 +177,8 @@ proptest! {
     /// Each step continues with the state from a checkpoint.
     #[test]
     fn subscriptions_follow_topics_patterns_and_credentials(ops in prop::collection::vec(op(), 0..60)) {
-        let (mut cluster, mut model) = (Cluster::default(), Model::default());
+        let mut cluster = Cluster::default();
+let mut model = Model::default();
         for op in [Op::Allow("*".to_owned())].into_iter().chain(ops) {
             model.apply(op, &mut cluster);
             cluster.0 = StateMachine::decode(&cluster.0.encode()).unwrap();
@@ -312,7 +316,8 @@ fn a_pattern_survives_a_restore_and_matches_no_internal_topic() {
     let mut cluster = Cluster(cluster.0.for_new_cluster(("lost", 0), &mut Vec::new()));
     let name = GroupName::new("saga").unwrap();
     let topics = vec![name.timer_topic().unwrap(), TopicName::new("orders").unwrap()];
-    let (start, types) = (GroupStart::Earliest, DeclaredTypes::default());
+    let start = GroupStart::Earliest;
+    let types = DeclaredTypes::default();
     cluster.run(Command::CreateGroup { name, topics, start, types }).unwrap();
     let topic = cluster.create("orders");
     assert_eq!(cluster.0.group_topics(GROUP).unwrap().1.collect::<Vec<_>>(), [topic]);

@@ -114,7 +114,8 @@ impl Producers {
             let expired = SequenceCheck::Known(Err(Refused::ProducerExpired));
             return if is_first { SequenceCheck::Next } else { expired };
         };
-        let (check, heard_ms) = (producer_state.check(sequence), producer_state.heard_ms);
+        let check = producer_state.check(sequence);
+        let heard_ms = producer_state.heard_ms;
         if heard_ms != ts_ms {
             self.change(producer, |shard| {
                 shard.by_idle_time.remove(&(heard_ms, producer));
@@ -138,7 +139,7 @@ impl Producers {
         if let Some(producer_state) = shard.by_id.get_mut(&producer) {
             return Arc::make_mut(producer_state).record(sequence, answer);
         }
-        if PRODUCERS_MAX <= self.n_producers {
+        if self.n_producers >= PRODUCERS_MAX {
             let &longest = self.idle.first().expect("the limit is positive");
             self.forget(longest);
         }

@@ -49,7 +49,7 @@ impl PurgePoints {
     pub(crate) fn add(&mut self, point: PurgePoint) {
         let number = self.0.back().map_or(0, |(number, _)| number + 1);
         self.0.push_back((number, point));
-        if PURGE_POINTS_MAX < self.0.len() {
+        if self.0.len() > PURGE_POINTS_MAX {
             self.thin_out();
         }
     }

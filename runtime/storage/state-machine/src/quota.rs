@@ -52,7 +52,7 @@ impl Quota {
 
     /// Reserves quota for an error text, or returns an empty text if not enough is left.
     pub(crate) fn reserve_message(&mut self, message: &str) -> Arc<str> {
-        if FAILED_MESSAGE_BYTES_MAX < self.message_bytes + message.len() {
+        if self.message_bytes + message.len() > FAILED_MESSAGE_BYTES_MAX {
             return Arc::default();
         }
         self.message_bytes += message.len();

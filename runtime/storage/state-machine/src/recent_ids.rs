@@ -62,10 +62,12 @@ impl Fingerprint {
             DuplicateCheck::Content => (&content, &[]),
             DuplicateCheck::ContentAndTime => (&content, &time),
         };
-        let (id, source) = (event.id().as_bytes(), event.header(SOURCE).unwrap_or_default());
+        let id = event.id().as_bytes();
+        let source = event.header(SOURCE).unwrap_or_default();
         let fields = [id, source.as_bytes(), time].into_iter().chain(content.iter().copied());
         let hash = fields.fold(event.check as u64, |seed, field| xxh3_64_with_seed(field, seed));
-        let (topic, is_scheduled) = (records.topic, records.is_scheduled());
+        let topic = records.topic;
+        let is_scheduled = records.is_scheduled();
         Some(Self { id_hash: xxh3_64(id), topic, is_scheduled, emitter, hash })
     }
 }
@@ -230,16 +232,19 @@ pub(crate) fn runs(records: &Records, duplicates: &[Duplicate]) -> Vec<Run> {
         return vec![Run { n_skipped_bytes: 0, records: records.clone() }];
     }
     let mut sizes = records.events().flatten().map(|event| event.encoded_bytes());
-    let (mut runs, mut first, mut at) = (Vec::new(), 0, 0);
+    let mut runs = Vec::new();
+    let mut first = 0;
+    let mut at = 0;
     for end in duplicates.iter().map(|duplicate| duplicate.idx).chain([records.n_events]) {
         let n_events = end - first;
         let n_bytes: usize = sizes.by_ref().take(n_events as usize).sum();
-        if 0 < n_events {
+        if n_events > 0 {
             let section = records.run(at..at + n_bytes, n_events);
             let records = Records::parse(section).expect("it is part of a valid section");
             runs.push(Run { n_skipped_bytes: at as u32, records });
         }
-        (first, at) = (end + 1, at + n_bytes + sizes.next().unwrap_or_default());
+        first = end + 1;
+        at = at + n_bytes + sizes.next().unwrap_or_default();
     }
     runs
 }

@@ -153,7 +153,7 @@ impl RequestTable {
         self.add_to_index(self.last_number, position, &request);
         let (topic, offset) = position;
         self.topics.entry(topic).or_default().insert(offset, (self.last_number, request));
-        while BYTES_MAX < self.n_bytes {
+        while self.n_bytes > BYTES_MAX {
             let evicted = self.evict().expect("a full table has requests");
             self.evicted_ms.insert(evicted.group, evicted.since_ms);
         }

@@ -48,7 +48,8 @@ impl StateMachine {
         group: &GroupName,
         topic: &TopicName,
     ) -> Option<(GroupId, TopicId)> {
-        let (group, topic) = (*self.group_ids.get(group)?, self.topics.id(topic)?);
+        let group = *self.group_ids.get(group)?;
+        let topic = self.topics.id(topic)?;
         self.groups.get(&group)?.subscriptions.contains_key(&topic).then_some((group, topic))
     }
 

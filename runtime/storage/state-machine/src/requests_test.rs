@@ -154,7 +154,8 @@ fn a_flood_costs_only_the_oldest_answers_of_its_caller() {
     reply_to(&mut state, 1, "1");
     ask(&mut state, "greedy", &["slow"]);
     assert_eq!(state.shortened_reply_windows(state.ts_ms()), []);
-    let (large, last) = ("7".repeat(REPLY_BYTES_MAX), (2 * BYTES_MAX / REPLY_BYTES_MAX) as u64);
+    let large = "7".repeat(REPLY_BYTES_MAX);
+    let last = (2 * BYTES_MAX / REPLY_BYTES_MAX) as u64;
     for offset in 3..=last {
         ask(&mut state, "greedy", &[&offset.to_string()]);
         reply_to(&mut state, offset, &large);

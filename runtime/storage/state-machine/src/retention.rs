@@ -60,7 +60,7 @@ impl<'a> Trimming<'a> {
         let age_ms = millis(own.age_in(retention));
         let n_old = spans.n_older(age_ms, now_ms);
         let is_surplus = |n_spans: &usize| {
-            own.bytes.is_some_and(|limit| limit <= spans.end_bytes() - spans.bytes_before(*n_spans))
+            own.bytes.is_some_and(|limit| spans.end_bytes() - spans.bytes_before(*n_spans) >= limit)
         };
         let n_surplus = (1..=spans.list().len()).take_while(is_surplus).count();
         let n_settled = spans.n_before(floors.get(&id).map_or(topic.end, |&(floor, _)| floor));
@@ -86,7 +86,7 @@ fn share_bytes(topics: &mut [Trimming<'_>], limit: u64) {
     let sharing = topics.iter().enumerate().filter(|(_, it)| it.topic.retention.shares_bytes());
     let mut by_size: BinaryHeap<_> = sharing.map(|(idx, it)| (it.settled_bytes(), idx)).collect();
     let mut all_bytes: u64 = by_size.iter().map(|&(n_bytes, _)| n_bytes).sum();
-    while let Some((n_bytes, idx)) = by_size.pop().filter(|_| limit < all_bytes) {
+    while let Some((n_bytes, idx)) = by_size.pop().filter(|_| all_bytes > limit) {
         let largest = topics.get_mut(idx).expect("it is an index of `topics`");
         largest.n_expired += 1;
         all_bytes -= n_bytes - largest.settled_bytes();
@@ -123,8 +123,8 @@ impl StateMachine {
         let held_back = |(topic, all): (TopicId, Expired)| {
             let &(floor, group) = floors.get(&topic).filter(|&&(floor, _)| floor < all.end)?;
             let deleted = deleted.get(&topic).copied().unwrap_or_default();
-            let (n_events, n_bytes) =
-                (all.n_events - deleted.n_events, all.n_bytes - deleted.n_bytes);
+            let n_events = all.n_events - deleted.n_events;
+            let n_bytes = all.n_bytes - deleted.n_bytes;
             Some(HeldBack { topic, group, floor, n_events, n_bytes })
         };
         self.expired_below(&Floors::new(), retention, now_ms)
@@ -178,7 +178,8 @@ impl StateMachine {
     /// A stateful group keeps all its events, because its state would be wrong for ever without one. So does a
     /// paused group, whose events an operator wants to wait.
     fn floors(&self, retention: &Retention, now_ms: u64) -> Floors {
-        let (mut floors, wait_ms) = (Floors::new(), millis(retention.idle_group));
+        let mut floors = Floors::new();
+        let wait_ms = millis(retention.idle_group);
         for (&id, group) in &self.groups {
             let is_over = |since_ms: u64| since_ms.saturating_add(wait_ms) <= now_ms;
             // The events of a cell's sender may be meant for the state in another cell.

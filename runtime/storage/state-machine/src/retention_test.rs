@@ -154,7 +154,8 @@ fn unsettled_events_are_deleted_only_by_policy() {
     set(&mut dropping, TOPIC, TopicRetention { drops: true, ..TopicRetention::default() });
     assert!(trim(&mut dropping, Retention::NONE).contains(&lost));
 
-    let (node, incarnation) = (NodeId::new(1), Incarnation::new(1));
+    let node = NodeId::new(1);
+    let incarnation = Incarnation::new(1);
     command(&mut state, Command::LeaveGroup { group: GROUP, node, incarnation }).unwrap();
     let patient = Retention { idle_group: Duration::from_millis(1), ..retention };
     assert!(!trim(&mut state, patient).contains(&lost));
@@ -179,7 +180,8 @@ fn start_after(state: &mut StateMachine, seconds: u64) -> u64 {
 }
 
 fn seek(to: u64) -> Command {
-    let (to, dead_letters) = (Offset::new(to), Default::default());
+    let to = Offset::new(to);
+    let dead_letters = Default::default();
     Command::Seek { group: GROUP, topic: TOPIC, to, dead_letters, keeps_state: false }
 }
 
@@ -224,7 +226,8 @@ fn fired_timers_are_never_dropped() {
 #[test]
 fn every_command_that_gives_up_events_records_the_loss() {
     use LossCause::*;
-    let (group, topic) = (GROUP, TOPIC);
+    let group = GROUP;
+    let topic = TOPIC;
     let drops = Command::SetRetention {
         topic,
         retention: TopicRetention { drops: true, ..Default::default() },
@@ -261,8 +264,8 @@ fn group_that_starts_after_deleted_events_is_told() {
     publish(&mut state, OTHER, 7);
     trim(&mut state, Retention::NONE);
     let mut is_told = |name: &str, start| {
-        let (name, topics) =
-            (GroupName::new(name).unwrap(), vec![TopicName::new("other").unwrap()]);
+        let name = GroupName::new(name).unwrap();
+        let topics = vec![TopicName::new("other").unwrap()];
         let create = Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() };
         let effects = apply(&mut state, SectionKind::Command, &create.encode());
         effects.iter().any(|it| matches!(it, Effect::Missed { topic: OTHER, n_events: 7, .. }))
@@ -365,7 +368,7 @@ fn fencing_tokens_grow_when_a_backup_is_restored_twice() {
         create_group(&mut state, "later", &names("topic", 1)).unwrap();
         state.group_snapshots().iter().map(|group| group.epoch.get()).min().unwrap()
     });
-    assert!(1_000_000 < first && first + 100 < second, "{first} {second}");
+    assert!(first > 1_000_000 && first + 100 < second, "{first} {second}");
 }
 
 #[test]
@@ -391,7 +394,8 @@ fn new_cluster_keeps_positions_and_forgets_processes() {
 
 #[test]
 fn old_events_are_archived_if_their_copies_fit() {
-    let (mut state, age) = (two_topics(), Duration::from_millis(LATER_MS / 2));
+    let mut state = two_topics();
+    let age = Duration::from_millis(LATER_MS / 2);
     checkpoint(&mut state);
     assert_eq!(state.due_archiving(age, LATER_MS, u64::MAX), None, "there are no events");
     let points = [2, 5].map(|n_events| {

@@ -134,9 +134,9 @@ impl Schedule {
         self.n_events = self.n_events - self.totals(topic).n_events + totals.n_events;
         self.topics.remove(&topic);
         self.full.remove(&topic);
-        if 0 < totals.n_events {
+        if totals.n_events > 0 {
             self.topics.insert(topic, totals);
-            self.full.extend((TOPIC_SCHEDULED_BYTES_MAX <= totals.n_bytes).then_some(topic));
+            self.full.extend((totals.n_bytes >= TOPIC_SCHEDULED_BYTES_MAX).then_some(topic));
         }
     }
 

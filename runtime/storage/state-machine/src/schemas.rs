@@ -30,20 +30,21 @@ impl Schemas {
         topic: Option<TopicId>,
         schema: &RegisteredSchema,
     ) -> Result<(), Refused> {
-        if !is_word(&schema.event_type) || NAME_BYTES_MAX < schema.owner.name().len() {
+        if !is_word(&schema.event_type) || schema.owner.name().len() > NAME_BYTES_MAX {
             return Err(Refused::Malformed);
         }
-        if SCHEMA_BYTES_MAX < schema.json.len() {
+        if schema.json.len() > SCHEMA_BYTES_MAX {
             return Err(Refused::SchemaTooLarge { n_bytes: schema.json.len() as u64 });
         }
         let before = topic.map_or(&[][..], |topic| self.of(topic));
         let freed = displaced(before, schema).map_or(0, RegisteredSchema::held_bytes);
-        let (mut n_all, mut n_own) = (schema.held_bytes(), schema.held_bytes());
+        let mut n_all = schema.held_bytes();
+        let mut n_own = schema.held_bytes();
         for other in self.0.values().flatten() {
             n_all += other.held_bytes();
             n_own += if other.owner == schema.owner { other.held_bytes() } else { 0 };
         }
-        if ALL_SCHEMA_BYTES_MAX < n_all - freed || OWNER_SCHEMA_BYTES_MAX < n_own - freed {
+        if n_all - freed > ALL_SCHEMA_BYTES_MAX || n_own - freed > OWNER_SCHEMA_BYTES_MAX {
             return Err(Refused::TooManySchemas);
         }
         Ok(())
@@ -84,14 +85,15 @@ impl Schemas {
         is_selected: impl Fn(&RegisteredSchema) -> bool,
         keeps_newest: bool,
     ) -> u32 {
-        let (before, mut seen) = (self.of(topic), BTreeSet::new());
+        let before = self.of(topic);
+        let mut seen = BTreeSet::new();
         let is_kept = |it: &&RegisteredSchema| {
             !is_selected(it)
                 || (keeps_newest && seen.insert((it.event_type.clone(), it.owner.clone())))
         };
         let kept: Vec<_> = before.iter().filter(is_kept).cloned().collect();
         let n_removed = before.len() - kept.len();
-        if 0 < n_removed {
+        if n_removed > 0 {
             let topics = Arc::make_mut(&mut self.0);
             if kept.is_empty() {
                 topics.remove(&topic)

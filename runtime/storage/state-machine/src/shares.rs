@@ -39,7 +39,7 @@ impl StateMachine {
             _ => return Err(Refused::Malformed),
         };
         let n_new = topics.iter().filter(|topic| self.topics.id(topic).is_none()).count();
-        if 0 < n_new
+        if n_new > 0
             && self.disk_shares.used_up.iter().any(|&it| self.share_owner(it) == Some(name))
         {
             return Err(Refused::DiskShareUsedUp { share_bytes: self.disk_shares.share_bytes });

@@ -36,14 +36,14 @@ impl Sources {
     /// # Errors
     /// If there is no room for them. Nothing is changed.
     pub(crate) fn advance(&mut self, name: String, change: Source) -> Result<(), Refused> {
-        let (known, size) =
-            (self.get(&name), |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len());
+        let known = self.get(&name);
+        let size = |bookmark: &Bytes| BOOKMARK_FIXED_BYTES + bookmark.len();
         let replaced = change.bookmarks.keys().filter_map(|part| known?.bookmarks.get(part));
         let n_kept = self.bookmarks_bytes.saturating_sub(replaced.map(size).sum());
         let n_bytes = n_kept
             .saturating_add(change.bookmarks.values().filter(|it| !it.is_empty()).map(size).sum());
-        if ALL_BOOKMARKS_BYTES_MAX < n_bytes
-            || (known.is_none() && SOURCES_MAX <= self.by_name.len())
+        if n_bytes > ALL_BOOKMARKS_BYTES_MAX
+            || (known.is_none() && self.by_name.len() >= SOURCES_MAX)
         {
             return Err(Refused::TooManySources);
         }

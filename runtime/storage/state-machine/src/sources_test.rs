@@ -17,7 +17,8 @@ fn append(
     topics: &[TopicId],
 ) -> Result<CommandReply, Refused> {
     let sections = topics.iter().map(|&it| records(it, 2, ProducerId::NONE, Sequence::new(0)));
-    let (source, sections) = (source.to_owned(), sections.collect());
+    let source = source.to_owned();
+    let sections = sections.collect();
     command(
         state,
         Command::AppendFromSource { source, after, through, bookmarks: [].into(), sections },
@@ -45,7 +46,8 @@ fn a_batch_that_repeats_overlaps_or_skips_is_refused() {
 
 #[test]
 fn one_bad_section_keeps_the_position_and_all_topics() {
-    let (mut state, topic) = (with_events(1), TopicId::new(9));
+    let mut state = with_events(1);
+    let topic = TopicId::new(9);
     let refused = append(&mut state, ("shop", 0, 10), &[TOPIC, topic]);
     assert_eq!(refused, Err(Refused::NoSuchTopic { topic }));
     assert_eq!(position_and_end(&state), (0, 1));

@@ -88,7 +88,7 @@ impl Spans {
             oldest_ms: now_ms,
             newest_ms: now_ms,
         });
-        if TOPIC_SPANS_MAX < self.oldest_first.len() {
+        if self.oldest_first.len() > TOPIC_SPANS_MAX {
             self.merge_smallest(now_ms);
         }
     }
@@ -98,8 +98,8 @@ impl Spans {
         let all_bytes = self.n_bytes();
         let pairs = self.oldest_first.iter().zip(self.oldest_first.iter().skip(1)).enumerate();
         let smallest = pairs.min_by_key(|&(idx, (older, newer))| {
-            let (n_bytes, n_ms) =
-                (newer.end_bytes - self.bytes_before(idx), newer.newest_ms - older.oldest_ms);
+            let n_bytes = newer.end_bytes - self.bytes_before(idx);
+            let n_ms = newer.newest_ms - older.oldest_ms;
             // Both shares are multiplied by both totals.
             (u128::from(n_bytes) * u128::from(all_ms)).max(u128::from(n_ms) * u128::from(all_bytes))
         });

@@ -130,7 +130,8 @@ impl Topics {
 
     /// The events of a topic that a group gets; `None` if it gets all.
     pub(crate) fn cell_filter(&self, topic: TopicId, group: &GroupName) -> Option<CellFilter> {
-        let (cell, Topic { name, lineage, .. }) = (self.cell?, self.get(topic)?);
+        let cell = self.cell?;
+        let Topic { name, lineage, .. } = self.get(topic)?;
         if lineage.is_some() && group.as_str().strip_prefix(SENDER_PREFIX) == Some(name.as_str()) {
             return Some(CellFilter::PublishedHere);
         }

@@ -19,7 +19,7 @@ impl StateTotals {
     /// Counts the replacement of a row by a row with `n_timers`.
     pub(crate) fn count(&mut self, key: &[u8], write: &RowWrite, n_timers: usize) {
         let of_row = |n_bytes: usize, n_timers: usize| {
-            let n_keys = usize::from(0 < n_bytes);
+            let n_keys = usize::from(n_bytes > 0);
             [n_keys, n_keys * key.len() + n_bytes, n_timers]
         };
         let old = of_row(write.old_bytes as usize, write.old_timers.len());

@@ -39,7 +39,8 @@ fn no_part_of_an_entry_with_an_unknown_version_is_applied() {
     let mut entry = EntryBuilder::with_capacity(0);
     entry.push(SectionKind::Command, &create_topic().encode());
     entry.push(SectionKind::Command, &Command::RaiseVersion(ClusterVersion::new(999)).encode());
-    let (mut state, mut effects) = (StateMachine::new(), Vec::new());
+    let mut state = StateMachine::new();
+    let mut effects = Vec::new();
     let applied = state.apply(LogIndex::new(1), &entry.finish(NodeId::new(1), 3, 0), &mut effects);
     assert_eq!(applied, Err(ApplyError::Version(UnknownVersion(999))));
     assert_eq!((state, effects), (StateMachine::new(), Vec::new()));

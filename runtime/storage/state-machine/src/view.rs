@@ -438,10 +438,12 @@ impl StateMachine {
     }
 
     fn subscription_view(&self, topic: TopicId, subscription: &Subscription) -> SubscriptionView {
-        let (floor, end) = (subscription.cursor().floor(), self.topics.end(topic));
+        let floor = subscription.cursor().floor();
+        let end = self.topics.end(topic);
         let n_acked_above = subscription.cursor().n_acked_above();
         let lag = end.since(floor) - n_acked_above;
-        let (n_failed, n_paused) = (subscription.n_failed(), subscription.n_paused());
+        let n_failed = subscription.n_failed();
+        let n_paused = subscription.n_paused();
         let n_missing = subscription.missing.n_deleted.saturating_add(subscription.missing.n_gaps);
         SubscriptionView { topic, floor, end, lag, n_acked_above, n_failed, n_paused, n_missing }
     }

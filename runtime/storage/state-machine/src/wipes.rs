@@ -66,9 +66,8 @@ impl StateMachine {
     /// The cluster time in milliseconds for the next wipe of a node whose wipes have covered the entries up to
     /// `wiped`, or `u64::MAX`. An erasure that is not urgent waits for `delay`.
     pub fn wipe_due_ms(&self, wiped: LogIndex, delay: Duration) -> u64 {
-        let due_ms = |erasure: &Arc<Erasure>| match erasure.is_urgent {
-            true => 0,
-            false => erasure.ts_ms.saturating_add(millis(delay)),
+        let due_ms = |erasure: &Arc<Erasure>| {
+            if erasure.is_urgent { 0 } else { erasure.ts_ms.saturating_add(millis(delay)) }
         };
         let open = self.erasures.remembered().filter(|it| wiped < self.erasures.last_entry_of(it));
         open.map(due_ms).min().unwrap_or(u64::MAX)
@@ -76,6 +75,6 @@ impl StateMachine {
 
     /// Whether a report with this progress of all members would change the state at this cluster time.
     pub fn is_wipe_report_due(&self, wiped: &BTreeMap<NodeId, LogIndex>, now_ms: u64) -> bool {
-        self.erasures.by_node != *wiped || 0 < self.erasures.n_expired(now_ms)
+        self.erasures.by_node != *wiped || self.erasures.n_expired(now_ms) > 0
     }
 }

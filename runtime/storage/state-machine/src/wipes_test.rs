@@ -16,7 +16,8 @@ use crate::support_test::{TOPIC, apply, command, with_events};
 
 fn erase(state: &mut StateMachine, keys: Range<u32>) -> Result<CommandReply, Refused> {
     let keys = keys.map(|key| KeyDigest::of(&key.to_le_bytes())).collect();
-    let (scope, through) = (ErasureScope { keys, topics: None }, state.applied());
+    let scope = ErasureScope { keys, topics: None };
+    let through = state.applied();
     command(state, Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: false })
 }
 
@@ -29,7 +30,8 @@ fn report(state: &mut StateMachine, members: &[bool]) -> usize {
 }
 
 fn publish(state: &mut StateMachine, key: u32, sequence: u64) {
-    let (mut records, key) = (RecordsBuilder::with_capacity(0), &key.to_le_bytes());
+    let mut records = RecordsBuilder::with_capacity(0);
+    let key = &key.to_le_bytes();
     records.push(&NewEvent { id: "1", kind: "t.v1", key, time_ms: 1, headers: b"", payload: b"" });
     let section = records.finish(TOPIC, ProducerId::new([1; 16]), Sequence::new(sequence));
     apply(state, SectionKind::Records, &section);

@@ -128,7 +128,7 @@ impl Backend {
         for pages in pages.chunks(SYNC_EVERY_PAGES) {
             self.writable()?.write_pages(pages)?;
             let n_unsynced = self.0.n_unsynced_pages.fetch_add(pages.len(), Relaxed) + pages.len();
-            if SYNC_EVERY_PAGES <= n_unsynced {
+            if n_unsynced >= SYNC_EVERY_PAGES {
                 self.sync_pages()?;
             }
         }
@@ -150,9 +150,10 @@ impl Backend {
     }
 
     fn writable(&self) -> io::Result<&PageFile> {
-        match self.is_writable() && self.sync_error().is_none() {
-            true => Ok(&self.0.pages),
-            false => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        if self.is_writable() && self.sync_error().is_none() {
+            Ok(&self.0.pages)
+        } else {
+            Err(io::ErrorKind::ReadOnlyFilesystem.into())
         }
     }
 }
@@ -204,7 +205,7 @@ impl redb::StorageBackend for Backend {
         if at == 0 {
             return file.write_header(bytes);
         }
-        let is_full = UNWRITTEN_PAGES_MAX <= self.add_unwritten(bytes, at);
+        let is_full = self.add_unwritten(bytes, at) >= UNWRITTEN_PAGES_MAX;
         if is_full { self.write_unwritten() } else { Ok(()) }
     }
 }

@@ -47,7 +47,8 @@ impl ExportedPage {
         let mut reader = ByteReader::new("page of rows", bytes);
         let last_write = (LogIndex::new(reader.u64()?), Term::new(reader.u64()?));
         let applied = LogIndex::new(reader.u64()?);
-        let (has_more, start) = (reader.u8()? != 0, reader.length_prefixed()?);
+        let has_more = reader.u8()? != 0;
+        let start = reader.length_prefixed()?;
         let no_progress = reader.malformed("it has no rows after its start");
         let rows = WriteBatch::decode(reader.rest())?;
         let page = Self { last_write, applied, start, rows, has_more };

@@ -50,11 +50,13 @@ impl Layers {
 
     /// Fails while the file has rows of entries that are not applied yet.
     pub(crate) fn base(&self) -> Result<Base, StoreError> {
-        let (applied, newest) = (self.applied, self.newest());
+        let applied = self.applied;
+        let newest = self.newest();
         if applied < newest.0 {
             return Err(StoreError::CatchingUp { applied, newest: newest.0 });
         }
-        let (frozen, file) = (self.frozen.clone(), self.file.clone());
+        let frozen = self.frozen.clone();
+        let file = self.file.clone();
         Ok(Base { applied, newest, frozen, file, generation: self.generation })
     }
 
@@ -65,9 +67,10 @@ impl Layers {
         let is_older = |buffer: &Buffer| buffer.last.is_none_or(|(index, _)| index <= complete);
         self.generation += 1;
         Self {
-            buffer: match is_older(&self.buffer) {
-                true => std::mem::take(&mut self.buffer),
-                false => Buffer::default(),
+            buffer: if is_older(&self.buffer) {
+                std::mem::take(&mut self.buffer)
+            } else {
+                Buffer::default()
             },
             frozen: self.frozen.take_if(|frozen| is_older(frozen)),
             file: self.file.replace(file),

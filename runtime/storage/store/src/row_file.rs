@@ -152,7 +152,8 @@ impl Database {
         (before, after): (Coverage, Coverage),
         mut unused_bytes: u64,
     ) -> Result<RowFile, StoreError> {
-        let (mut deleted, mut rows) = (batch.deleted().iter().fuse(), batch.rows().peekable());
+        let mut deleted = batch.deleted().iter().fuse();
+        let mut rows = batch.rows().peekable();
         loop {
             let mut transaction = self.redb.begin_write().map_err(failed)?;
             transaction.set_quick_repair(true);
@@ -175,7 +176,8 @@ impl Database {
         let head = transaction.open_table(HEAD).map_err(failed)?.get(()).map_err(failed)?;
         let (cluster, complete, newest, term, unused_bytes) =
             head.map(|it| it.value()).unwrap_or_default();
-        let (found, expected) = (ClusterId::new(cluster), self.backend.cluster());
+        let found = ClusterId::new(cluster);
+        let expected = self.backend.cluster();
         if found != expected {
             let why = format!("it belongs to cluster {found}, not to {expected}");
             return Err(StoreError::Damaged { why });
@@ -205,7 +207,8 @@ fn write_rows<'a>(
     unused_bytes: u64,
 ) -> Result<u64, redb::Error> {
     let mut rows = transaction.open_table(ROWS)?;
-    let (mut added_bytes, mut removed_bytes) = (0, 0);
+    let mut added_bytes = 0;
+    let mut removed_bytes = 0;
     for keys in deleted {
         rows.retain_in(&keys.start[..]..&keys.end[..], |key, value| {
             removed_bytes += key.len() + value.len();

@@ -60,7 +60,8 @@ impl Store {
 
     fn new(file: Option<RowFile>, files: Files) -> Self {
         let layers = Layers { file: file.map(Arc::new), ..Layers::default() };
-        let (reader, pages) = (files.reader.clone(), RwLock::default());
+        let reader = files.reader.clone();
+        let pages = RwLock::default();
         Self(Arc::new(Shared {
             layers: Mutex::new(layers),
             files: Mutex::new(files),
@@ -155,10 +156,10 @@ impl Store {
         let after = Coverage { complete: last.0, newest: before.newest.max(*last) };
         let free_bytes = self.0.reader.disk().free_bytes()?;
         let step_bytes = STEP_BYTES_MIN.max(free_bytes / 4);
-        if batch.disk_bytes_max() <= step_bytes && LAST_FREE_BYTES <= free_bytes {
+        if batch.disk_bytes_max() <= step_bytes && free_bytes >= LAST_FREE_BYTES {
             self.commit(&mut files, batch, after)?;
         } else {
-            for part in batch.split(step_bytes).into_iter().filter(|it| 0 < it.n_bytes()) {
+            for part in batch.split(step_bytes).into_iter().filter(|it| it.n_bytes() > 0) {
                 let has_new_rows = part.rows().any(|(_, value)| value.is_some());
                 if has_new_rows && self.0.reader.disk().free_bytes()? < LAST_FREE_BYTES {
                     return Err(StoreError::Io { why: "the disk is full".to_owned() });

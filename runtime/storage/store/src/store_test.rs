@@ -18,7 +18,8 @@ const TABLE: Table = Table::State(GroupId::new(255));
 const TABLES: [Table; 3] = [TABLE, Table::State(GroupId::new(256)), Table::Timers(GroupId::new(1))];
 
 fn reader(disk: Arc<dyn Disk>, cluster: u8) -> Reader {
-    let (cluster, node) = (ClusterId::new([cluster; 16]), NodeId::new(1));
+    let cluster = ClusterId::new([cluster; 16]);
+    let node = NodeId::new(1);
     let identity = Identity { cluster, node, incarnation: Incarnation::default() };
     let options = LogOptions { free_bytes_kept: 1, ..LogOptions::small(64 << 10) };
     tidings_log::open(disk, options, identity).unwrap().log.reader()
@@ -76,7 +77,8 @@ impl Subject {
     }
 
     fn apply_random(&mut self, rng: &mut SplitMix, n_keys: u64) {
-        let (table, first) = (TABLES[rng.below(3) as usize], rng.below(n_keys));
+        let table = TABLES[rng.below(3) as usize];
+        let first = rng.below(n_keys);
         let keys = (first..n_keys.min(first + rng.below(n_keys / 2))).map(key);
         let value = Bytes::from(vec![rng.below(256) as u8; rng.below(40) as usize]);
         self.apply(match rng.below(8) {
@@ -114,7 +116,8 @@ impl Subject {
         needed: LogIndex,
         rng: &mut SplitMix,
     ) -> Result<u64, StoreError> {
-        let (mut next, mut n_pages) = (self.store.import(needed, None)?, 0);
+        let mut next = self.store.import(needed, None)?;
+        let mut n_pages = 0;
         while let Some(start) = next {
             leader.apply_random(rng, 20);
             let page = leader.store.export(start, 100).unwrap();
@@ -134,10 +137,11 @@ impl Subject {
     }
 
     fn check_scan(&self, table: Table, keys: &KeyRange, (n_rows_max, bytes_max): (usize, usize)) {
-        let (mut expected, mut n_bytes) = (Page::default(), 0);
+        let mut expected = Page::default();
+        let mut n_bytes = 0;
         let rows = self.rows.iter().filter(|((of, key), _)| *of == table && keys.contains(key));
         for ((_, key), value) in rows {
-            expected.has_more = expected.rows.len() == n_rows_max || bytes_max < n_bytes;
+            expected.has_more = expected.rows.len() == n_rows_max || n_bytes > bytes_max;
             if expected.has_more {
                 break;
             }
@@ -159,7 +163,8 @@ fn reads_equal_a_map_across_flushes_and_crashes() {
     const N_KEYS: u64 = 500;
     let n_seeds = if cfg!(debug_assertions) { 1 } else { 4 };
     for seed in 0..n_seeds {
-        let (mut subject, mut rng) = (Subject::new(), SplitMix::new(seed));
+        let mut subject = Subject::new();
+        let mut rng = SplitMix::new(seed);
         for _ in 0..120 {
             subject.apply_random(&mut rng, N_KEYS);
             match rng.below(24) {
@@ -193,7 +198,8 @@ fn store_without_writes_has_no_file() {
 
 #[test]
 fn buffer_keeps_one_copy_of_the_last_row_of_a_key() {
-    let (mut subject, entry) = (Subject::new(), Bytes::from(vec![7; 1 << 20]));
+    let mut subject = Subject::new();
+    let entry = Bytes::from(vec![7; 1 << 20]);
     subject.apply(vec![put(1, entry.slice(..100))]);
     let n_bytes = subject.store.buffer_bytes();
     subject.apply(vec![put(1, entry.slice(100..200))]);
@@ -223,7 +229,8 @@ fn store_that_is_ahead_of_the_replay_refuses_reads() {
     subject.apply(vec![put(1, "new")]);
     subject.flush().unwrap();
     subject.restart(CrashOutcome::NOTHING);
-    let (applied, newest) = (LogIndex::new(1), LogIndex::new(2));
+    let applied = LogIndex::new(1);
+    let newest = LogIndex::new(2);
     subject.store.apply((applied, Term::new(1)), &subject.log[0]);
     assert_eq!(
         subject.store.get(TABLE, &[key(1)]),
@@ -246,7 +253,8 @@ fn crash_at_any_change_leaves_a_whole_flush() {
             subject.apply((0..5).map(|it| put(it + index, vec![index as u8; n_bytes])).collect());
             flushed = if subject.flush().is_ok() { index } else { flushed };
         }
-        let (bytes, names) = (Survivors::Torn, Survivors::Some);
+        let bytes = Survivors::Torn;
+        let names = Survivors::Some;
         subject.restart(CrashOutcome { bytes, names, seed: n_changes });
         assert!(flushed <= subject.store.flushed().get());
         subject.replay(0);
@@ -270,7 +278,8 @@ fn crash_between_the_transactions_of_a_flush_shows_no_half_entry() {
         subject.apply([deletion].into_iter().chain(rows).collect());
         subject.disk.fail_after_torn(n_changes, n_changes * 97);
         let is_complete = subject.flush().is_ok();
-        let (bytes, names) = (Survivors::Torn, Survivors::Some);
+        let bytes = Survivors::Torn;
+        let names = Survivors::Some;
         subject.restart(CrashOutcome { bytes, names, seed: n_changes });
         n_partial += u32::from(subject.store.flushed() < subject.store.newest().0);
         subject.store.apply((LogIndex::new(1), Term::new(1)), &subject.log[0]);
@@ -286,7 +295,7 @@ fn crash_between_the_transactions_of_a_flush_shows_no_half_entry() {
             break;
         }
     }
-    assert!(0 < n_partial);
+    assert!(n_partial > 0);
 }
 
 /// The rows fill 400 pages, which would take 800 single writes. The disk fails at the first call beyond the budget.
@@ -301,7 +310,8 @@ fn flush_writes_runs_of_pages_and_reads_few_of_them_back() {
 
 #[test]
 fn large_row_takes_few_writes_and_one_read() {
-    let (mut subject, row) = (Subject::new(), Bytes::from(vec![1; 100 << 10]));
+    let mut subject = Subject::new();
+    let row = Bytes::from(vec![1; 100 << 10]);
     subject.apply(vec![put(0, row.clone())]);
     subject.flush().unwrap();
     subject.apply(vec![put(1, row.clone())]);
@@ -376,8 +386,9 @@ fn read_succeeds_again_after_a_passing_failure() {
 fn import_continues_after_a_crash_at_any_change_and_converges() {
     let mut n_pages_seen = Vec::new();
     for n_changes in (0..).step_by(3) {
-        let (mut leader, mut follower, rng) =
-            (Subject::new(), Subject::new(), &mut SplitMix::new(5));
+        let mut leader = Subject::new();
+        let mut follower = Subject::new();
+        let rng = &mut SplitMix::new(5);
         for number in 0..3 {
             leader.apply((number..12).map(|it| put(it, vec![number as u8; 30])).collect());
         }
@@ -388,7 +399,8 @@ fn import_continues_after_a_crash_at_any_change_and_converges() {
         follower.disk.fail_after_torn(n_changes, n_changes * 97);
         let is_complete = follower.import(&mut leader, needed, rng).is_ok();
         if !is_complete {
-            let (bytes, names) = (Survivors::Torn, Survivors::Some);
+            let bytes = Survivors::Torn;
+            let names = Survivors::Some;
             follower.restart(CrashOutcome { bytes, names, seed: n_changes });
             follower.replay(0);
             if follower.store.flushed() < needed {
@@ -398,7 +410,8 @@ fn import_continues_after_a_crash_at_any_change_and_converges() {
         }
         let refused = follower.store.get(TABLE, &[]);
         assert!(matches!(refused, Err(StoreError::CatchingUp { .. })), "{n_changes}");
-        (follower.log, follower.rows) = (leader.log, leader.rows);
+        follower.log = leader.log;
+        follower.rows = leader.rows;
         follower.replay(3);
         follower.check_all();
         assert_eq!(follower.disk.list("store").unwrap(), ["rows.redb"]);
@@ -412,7 +425,8 @@ fn import_continues_after_a_crash_at_any_change_and_converges() {
 /// The pages of an earlier import lack writes that the log no longer has.
 #[test]
 fn import_for_a_later_snapshot_starts_again_and_an_overtaken_import_is_removed() {
-    let (mut leader, mut follower) = (Subject::new(), Subject::new());
+    let mut leader = Subject::new();
+    let mut follower = Subject::new();
     leader.apply((0..12).map(|it| put(it, vec![1; 30])).collect());
     let page = leader.store.export(Bytes::new(), 100).unwrap();
     let import = |needed| follower.store.import(LogIndex::new(needed), Some(&page)).unwrap();
@@ -530,7 +544,8 @@ fn file_that_is_deleted_or_replaced_while_it_is_open_is_damage() {
 
 #[test]
 fn file_of_another_cluster_is_refused() {
-    let (mut subject, disk) = (Subject::new(), MemoryDisk::new());
+    let mut subject = Subject::new();
+    let disk = MemoryDisk::new();
     subject.apply(vec![put(1, "value")]);
     subject.flush().unwrap();
     let other = reader(Arc::new(disk.clone()), 2);
@@ -549,7 +564,8 @@ fn rewritten_file_has_all_rows_and_no_deleted_bytes() {
         let mut files = names.iter().map(|name| disk.bytes(&format!("store/{name}")).unwrap());
         files.any(|bytes| String::from_utf8_lossy(&bytes).contains("address of a customer"))
     };
-    let (mut subject, mut rng) = (Subject::new(), SplitMix::new(1));
+    let mut subject = Subject::new();
+    let mut rng = SplitMix::new(1);
     subject.apply((0..100).map(|number| put(number, "other")).chain([put(50, SECRET)]).collect());
     subject.flush().unwrap();
     subject.apply(vec![StoreWrite::Delete { table: TABLE, key: key(50) }]);
@@ -570,5 +586,5 @@ fn rewritten_file_has_all_rows_and_no_deleted_bytes() {
     subject.restart(CrashOutcome::NOTHING);
     subject.replay(0);
     subject.check_all();
-    assert!(2 < n_steps && !has_secret(&subject.disk));
+    assert!(n_steps > 2 && !has_secret(&subject.disk));
 }

@@ -49,11 +49,13 @@ impl<'a> View<'a> {
         keys: Range<Bytes>,
         (n_rows_max, bytes_max): (usize, usize),
     ) -> Result<(Page, Vec<Range<Bytes>>), StoreError> {
-        let (mut page, mut runs) = (Page::default(), Vec::new());
-        let (mut n_bytes, mut n_tombstones) = (0, 0);
+        let mut page = Page::default();
+        let mut runs = Vec::new();
+        let mut n_bytes = 0;
+        let mut n_tombstones = 0;
         let run_until = |end: &Bytes, page: &Page, n_tombstones| {
             let start = || page.rows.last().map_or(keys.start.clone(), |(key, _)| successor(key));
-            (TOMBSTONE_RUN_MIN <= n_tombstones).then(|| start()..end.clone())
+            (n_tombstones >= TOMBSTONE_RUN_MIN).then(|| start()..end.clone())
         };
         for row in self.rows(keys.clone()) {
             let (key, Some(value)) = row? else {
@@ -61,7 +63,7 @@ impl<'a> View<'a> {
                 continue;
             };
             runs.extend(run_until(&key, &page, std::mem::take(&mut n_tombstones)));
-            if n_rows_max <= page.rows.len() || bytes_max < n_bytes {
+            if page.rows.len() >= n_rows_max || n_bytes > bytes_max {
                 page.has_more = true;
                 break;
             }

@@ -63,7 +63,8 @@ impl WriteBatch {
     /// The same writes as batches that each take about this much disk space at most. Deletions come first, and
     /// share no batch with new rows.
     pub(crate) fn split(&self, disk_bytes_max: u64) -> Vec<Self> {
-        let (mut parts, mut part) = (Vec::new(), Self::default());
+        let mut parts = Vec::new();
+        let mut part = Self::default();
         for keys in self.deleted.iter() {
             part.delete_range(keys.start.clone()..keys.end.clone(), |_| true);
         }
@@ -113,9 +114,10 @@ impl WriteBatch {
             return Err(reader.malformed("the checksum does not match"));
         }
         let mut batch = Self::default();
-        while 0 < reader.n_left() {
-            let (kind, key, value) =
-                (reader.u8()?, reader.length_prefixed()?, reader.length_prefixed()?);
+        while reader.n_left() > 0 {
+            let kind = reader.u8()?;
+            let key = reader.length_prefixed()?;
+            let value = reader.length_prefixed()?;
             match kind {
                 _ if key.len() < key::PREFIX_BYTES => {
                     return Err(reader.malformed("a key has no table"));

@@ -240,8 +240,8 @@ pub(crate) enum Interruption {
 impl Handling {
     /// Line after which it no longer blocks other events.
     pub(crate) fn over(&self) -> Option<usize> {
-        let (end, interruption) =
-            (self.end.map(|end| end.0), self.interruption.map(|interruption| interruption.0));
+        let end = self.end.map(|end| end.0);
+        let interruption = self.interruption.map(|interruption| interruption.0);
         [end, interruption].into_iter().flatten().min()
     }
 
@@ -357,7 +357,8 @@ impl Facts<'_> {
         }
         let epochs = handling.epoch.zip(later.epoch).filter(|(first, last)| first < last);
         let Some((first, last)) = epochs else { return false };
-        let (group, node) = (self.about(handling).0, handling.node);
+        let group = self.about(handling).0;
+        let node = handling.node;
         let as_member = self.member_epochs.range((group, node, first + 1)..=(group, node, last));
         run.has_broker || (as_member.count() as u64) < last - first
     }
@@ -367,7 +368,7 @@ impl Facts<'_> {
         let at_us = |line: usize| self.lines.get(line).map_or(0, |line| line.at_us);
         let since_us = |line: usize| at_us(later.line).saturating_sub(at_us(line));
         let last_fault = self.faults.iter().rfind(|line| **line < later.line);
-        LEASE_LEFT_MIN_US <= since_us(handling.line)
+        since_us(handling.line) >= LEASE_LEFT_MIN_US
             && last_fault.is_some_and(|line| since_us(*line) <= LEASE_EXPIRED_US)
     }
 
@@ -423,7 +424,8 @@ impl Facts<'_> {
             lines.get(next).copied().filter(|line| *line < before)
         };
         let (group, _, _) = self.about(handling);
-        let (node, worker) = (handling.node, handling.worker);
+        let node = handling.node;
+        let worker = handling.worker;
         let gone = [self.cuts.down.get(&node), self.cuts.gone.get(&(group, node, worker))];
         let gone = gone.into_iter().filter_map(first).min();
         (gone, first(self.cuts.removed.get(&(group, node))))

@@ -99,9 +99,10 @@ fn witness(facts: &Facts<'_>, point: &Point) -> Witness {
     let place = topic.zip(point.place).map(|(topic, (_, offset))| (topic.number, offset));
     let mut found: Vec<(Weight, usize)> = Vec::new();
     for (at, line) in facts.lines.iter().enumerate() {
-        let weight = match point.lines.contains(&at) {
-            true => Some(Weight::Clash),
-            false => weight(facts, &line.seen, event, place),
+        let weight = if point.lines.contains(&at) {
+            Some(Weight::Clash)
+        } else {
+            weight(facts, &line.seen, event, place)
         };
         found.extend(weight.map(|weight| (weight, at)));
     }

@@ -191,7 +191,7 @@ impl ProgramSummary {
             );
             let n_timers = group.n_timers;
             parts.extend(
-                (0 < n_timers)
+                (n_timers > 0)
                     .then(|| format!("timers of {name} that were not due yet: {n_timers}")),
             );
             if group.new_version.is_some_and(|it| it.n_succeeded == 0) {
@@ -221,7 +221,8 @@ impl ProgramSummary {
     }
 
     fn dead_letters(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
-        let (n_dead, n_allowed) = (group.n_dead_letters, self.allowance(name).dead_letters);
+        let n_dead = group.n_dead_letters;
+        let n_allowed = self.allowance(name).dead_letters;
         let first = group.first_dead_letter.as_deref().unwrap_or_default();
         let noun = if n_dead == 1 { "dead letter" } else { "dead letters" };
         (n_allowed < n_dead).then(|| ProgramFailure {
@@ -242,7 +243,7 @@ impl ProgramSummary {
         let may_handle = |group: &GroupSummary| {
             group.is_unobserved && group.handlers.iter().any(|(read, _)| read == topic)
         };
-        if 0 < *n_started || self.groups.values().any(may_handle) {
+        if *n_started > 0 || self.groups.values().any(may_handle) {
             return None;
         }
         let help = if self.handlers().any(|(_, handled)| handled == kind) {
@@ -268,10 +269,10 @@ impl ProgramSummary {
 
     /// Allowed dead letters, and the work of the old version, must not hide a program that handles nothing.
     fn without_success(&self, name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
-        let is_useless = |it: VersionSummary| 0 < it.n_delivered && it.n_succeeded == 0;
+        let is_useless = |it: VersionSummary| it.n_delivered > 0 && it.n_succeeded == 0;
         let version = match group.new_version {
             _ if self.allowance(name).idle => return None,
-            _ if 0 < group.n_started && group.n_succeeded == 0 => "",
+            _ if group.n_started > 0 && group.n_succeeded == 0 => "",
             Some(version) if is_useless(version) => " in the deployed version",
             _ => return None,
         };
@@ -304,8 +305,9 @@ pub fn matches_pattern(pattern: &str, name: &str) -> bool {
 }
 
 fn unsettled(name: &str, group: &GroupSummary) -> Option<ProgramFailure> {
-    let (n_left, state) = (group.n_unsettled, group.last_state.as_deref().unwrap_or_default());
-    (0 < n_left).then(|| ProgramFailure {
+    let n_left = group.n_unsettled;
+    let state = group.last_state.as_deref().unwrap_or_default();
+    (n_left > 0).then(|| ProgramFailure {
         what: format!("group {name} made no more progress, with {n_left} events left: {state}"),
         help: "correct the cause of its error; the run waits for a retry as long as --for, and at \
                least a minute"
@@ -330,7 +332,8 @@ mod tests {
     use super::*;
 
     fn healthy() -> ProgramSummary {
-        let (topic, kind) = ("parcels".to_owned(), "parcel.booked.v1".to_owned());
+        let topic = "parcels".to_owned();
+        let kind = "parcel.booked.v1".to_owned();
         let handlers = vec![(topic.clone(), kind.clone())];
         let billing =
             GroupSummary { handlers, n_started: 9, n_succeeded: 9, ..GroupSummary::default() };
@@ -361,7 +364,10 @@ mod tests {
     /// A service that decodes nothing must fail, however many dead letters it may have.
     #[test]
     fn allowed_dead_letters_do_not_excuse_a_group_without_a_handler_call() {
-        let all_dead = |group: &mut GroupSummary| (group.n_started, group.n_dead_letters) = (0, 9);
+        let all_dead = |group: &mut GroupSummary| {
+            group.n_started = 0;
+            group.n_dead_letters = 9;
+        };
         assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing ran"]);
     }
 
@@ -374,15 +380,18 @@ mod tests {
             (summary.failures().len(), summary.doubts().len())
         };
         assert_eq!([deployed(5, 1), deployed(5, 0), deployed(0, 0)], [(0, 0), (1, 0), (0, 1)]);
-        let all_dead =
-            |group: &mut GroupSummary| (group.n_succeeded, group.n_dead_letters) = (0, 9);
+        let all_dead = |group: &mut GroupSummary| {
+            group.n_succeeded = 0;
+            group.n_dead_letters = 9;
+        };
         assert_eq!(failures(all_dead, ("billing", 9)), ["no handler of group billing succeeded"]);
     }
 
     #[test]
     fn a_group_that_is_stuck_fails_with_its_error() {
         let stuck = |group: &mut GroupSummary| {
-            (group.n_unsettled, group.last_state) = (5, Some("paused; no database".to_owned()));
+            group.n_unsettled = 5;
+            group.last_state = Some("paused; no database".to_owned());
         };
         assert!(failures(stuck, ("billing", 0))[0].ends_with("5 events left: paused; no database"));
     }

@@ -198,7 +198,8 @@ impl fmt::Display for Witness {
 impl fmt::Display for Quote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const WIDTH_MAX: usize = 160;
-        let (number, at_us) = (self.number, self.line.at_us);
+        let number = self.number;
+        let at_us = self.line.at_us;
         let text = serde_json::to_string(&self.line.seen).unwrap_or_default();
         let mut shown: String = text.chars().take(WIDTH_MAX).collect();
         if shown.len() < text.len() {

@@ -355,7 +355,8 @@ mod tests {
     #[test]
     fn list_stands_for_ls() {
         for line in ["tidings group ls", "tidings schema ls", "tidings backup ls dir"] {
-            let (short, long) = (parse(line), parse(&line.replace(" ls", " list")));
+            let short = parse(line);
+            let long = parse(&line.replace(" ls", " list"));
             assert_eq!(format!("{short:?}"), format!("{long:?}"));
         }
     }

@@ -31,11 +31,13 @@ pub(crate) fn with_sections(root: Command) -> Command {
 }
 
 fn sections(root: &Command) -> String {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let visible = || root.get_subcommands().filter(|command| !command.is_hide_set());
     let width = visible().map(|command| command.get_name().len()).max().unwrap_or_default();
     let line = |command: &Command| {
-        let (name, about) = (command.get_name(), command.get_about().unwrap_or_default());
+        let name = command.get_name();
+        let about = command.get_about().unwrap_or_default();
         let line = format!("\n  {literal}{name:width$}{literal:#}  {about}");
         command.get_visible_aliases().fold(line, |line, alias| format!("{line} [alias: {alias}]"))
     };
@@ -59,8 +61,8 @@ mod tests {
     fn each_visible_command_is_listed_once_with_its_description() {
         let help = definition().render_long_help().to_string();
         for command in definition().get_subcommands() {
-            let (start, about) =
-                (format!("  {} ", command.get_name()), command.get_about().unwrap());
+            let start = format!("  {} ", command.get_name());
+            let about = command.get_about().unwrap();
             let lines: Vec<_> = help.lines().filter(|line| line.starts_with(&start)).collect();
             assert_eq!(lines.len(), usize::from(!command.is_hide_set()), "{start} in\n{help}");
             assert!(lines.iter().all(|line| line.contains(&about.to_string())), "{lines:?}");

@@ -99,7 +99,8 @@ impl Connection {
     pub fn switch_to(&mut self, port: u16) {
         let url = local_url(port);
         if self.url != url {
-            (self.url, self.idle) = (url, None);
+            self.url = url;
+            self.idle = None;
         }
     }
 
@@ -303,7 +304,7 @@ mod tests {
     }
 
     async fn read_request(stream: &mut TcpStream) {
-        assert!(0 < stream.read(&mut [0; 4_096]).await.unwrap());
+        assert!(stream.read(&mut [0; 4_096]).await.unwrap() > 0);
     }
 
     /// Every call on a kept connection is really sent, even right after the previous response,

@@ -117,7 +117,8 @@ impl Context {
 
     /// Output of a command that runs a node: the commands that it suggests must reach that node.
     pub fn output_of_node(&self, running: &Running) -> Output {
-        let (addr, mut url) = (running.addr(), running.url());
+        let addr = running.addr();
+        let mut url = running.url();
         if addr.ip().is_unspecified() {
             url = url.replace(&addr.to_string(), &format!("127.0.0.1:{}", addr.port()));
         }
@@ -187,7 +188,8 @@ impl Context {
     /// The directory itself, or the cell in it that --cell names. No cell is the default, because a backup or an
     /// erasure would then seem to cover all cells.
     pub fn cluster_dir(&self, dir: &Path) -> Result<PathBuf, CliError> {
-        let (cells, shown) = (Cluster::open_cells(dir)?, dir.display());
+        let cells = Cluster::open_cells(dir)?;
+        let shown = dir.display();
         let what = match self.cell.map(|number| (number, cell_dir(dir, number))) {
             None if cells.is_empty() => return Ok(dir.to_owned()),
             Some((_, own)) if cells.iter().any(|cell| cell.dir() == own) => return Ok(own),
@@ -229,7 +231,8 @@ impl Context {
 fn cluster_nodes(dir: &Path) -> Result<Option<Vec<Config>>, CliError> {
     let Some(cluster) = Cluster::open(dir)? else { return Ok(None) };
     let prepared = cluster.nodes().into_iter().filter(|node| node.settings_file().exists());
-    let (mut nodes, mut failure) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut failure = None;
     for node in prepared {
         match node.config() {
             Ok(config) => nodes.push(config),

@@ -172,7 +172,8 @@ impl From<LaunchError> for CliError {
                 ("T0614", format!("`{logs}` shows more; after the fix, `{up}` starts it"))
             }
             LaunchError::InstanceRefused { dir, instance, .. } => {
-                let (service, up) = (instance.service, command_for(&dir, "tidings up"));
+                let service = instance.service;
+                let up = command_for(&dir, "tidings up");
                 let source = "permissions come from `consume` and `publish`";
                 (
                     "T0614",
@@ -244,7 +245,8 @@ mod tests {
         let unknown = Problem { status: 504, ..Problem::default() };
         let unknown = refused(unknown);
         assert_eq!(unknown.exit(), 4);
-        let (stored, cause) = ("lines 1 to 3".to_owned(), Box::new(unknown));
+        let stored = "lines 1 to 3".to_owned();
+        let cause = Box::new(unknown);
         let partly = CliError::Partly { stored, is_any_stored: true, cause };
         assert_eq!(partly.exit(), 4);
     }

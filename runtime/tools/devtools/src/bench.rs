@@ -134,7 +134,7 @@ impl Delivery {
         if self.stateful {
             text += "; the counters of all keys add up to the events";
         }
-        if 0 < self.failing_keys {
+        if self.failing_keys > 0 {
             let keys = count_noun(self.failing_keys, "failing key");
             text += &format!("; {keys} had {}", count_noun(self.failed_attempts, "attempt"));
         }
@@ -152,7 +152,8 @@ impl BenchResult {
 
     fn at_rate(mut self, rate: u64, answers: &Times, late: &Times) -> Self {
         self.rate = Some(rate);
-        (self.ack_p50_us, self.ack_p99_us) = (Some(answers.us(0.5)), Some(answers.us(0.99)));
+        self.ack_p50_us = Some(answers.us(0.5));
+        self.ack_p99_us = Some(answers.us(0.99));
         self.late_p99_us = Some(late.us(0.99));
         self
     }
@@ -215,7 +216,8 @@ impl Times {
     }
 
     fn result(&self, bench: &'static str, wall: Duration, of: &Setup) -> BenchResult {
-        let (events, wall_s) = (self.0.len(), wall.as_secs_f64());
+        let events = self.0.len();
+        let wall_s = wall.as_secs_f64();
         BenchResult {
             bench,
             optimized: IS_OPTIMIZED,

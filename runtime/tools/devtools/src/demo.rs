@@ -136,8 +136,10 @@ async fn finish(
 }
 
 fn welcome(output: &Output, config: &Config, running: &Running, duration: Duration, rate: u64) {
-    let (node, data) = (config.node_name(), config.node.data_dir.display());
-    let (url, version) = (process::url(running), env!("CARGO_PKG_VERSION"));
+    let node = config.node_name();
+    let data = config.node.data_dir.display();
+    let url = process::url(running);
+    let version = env!("CARGO_PKG_VERSION");
     output.hint(&format!(
         "{url}   open it in a browser to see what happens\n  \
            tidings {version}   node {node}   data: {data}\n  \
@@ -218,7 +220,7 @@ async fn settle(
         if tally.mails != last_mail.0 {
             last_mail = (tally.mails, Instant::now());
         }
-        let is_silent = SHARED_SILENCE < last_mail.1.elapsed();
+        let is_silent = last_mail.1.elapsed() > SHARED_SILENCE;
         if tally.is_settled(place.is_shared && is_silent) || began.elapsed() > SETTLE_TIMEOUT {
             return Ok(tally);
         }

@@ -281,7 +281,8 @@ impl Args {
     /// The cells of the run, if it has any.
     fn all_cells(&self) -> Vec<Cell> {
         let Some((n_cells, url)) = self.cells.zip(self.broker.as_ref()) else { return Vec::new() };
-        let (n_partitions, partitioner) = (n_cells * PARTITIONS_PER_CELL, Partitioner::of_url(url));
+        let n_partitions = n_cells * PARTITIONS_PER_CELL;
+        let partitioner = Partitioner::of_url(url);
         (1..=n_cells).map(|number| Cell { number, n_cells, n_partitions, partitioner }).collect()
     }
 
@@ -448,7 +449,8 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         runtime.block_on(build.run())?;
     }
     let (plan, dir, _held) = plan(&args, project.as_ref(), seed)?;
-    let (output, history) = (&context.output, plan.history.clone());
+    let output = &context.output;
+    let history = plan.history.clone();
     output.hint(&format!(
         "{}, fdatasync before each ack   seed {seed}\n{} for {}, {} faults planned",
         match (&args.broker, plan.system.n_first) {
@@ -466,7 +468,9 @@ pub fn run(context: &Context, args: Args) -> Result<(), CliError> {
         plan.planned.len()
     ));
     for ServiceSetup { service, processes, .. } in &plan.system.services {
-        let (name, first, last) = (&service.name, processes.start, processes.end - 1);
+        let name = &service.name;
+        let first = processes.start;
+        let last = processes.end - 1;
         output.hint(&format!(
             "{name} starts with {}; the history calls its instances node {first} to {last}",
             count_noun(service.n_instances.into(), "instance")
@@ -601,7 +605,9 @@ fn add_cells(
         system.processes.extend(setup::nodes(nodes, false, broker, Some(cell), program, dir, log)?);
     }
     let n_nodes = system.processes.len() as u16;
-    (system.n_cells, system.n_nodes, system.n_first) = (n_cells, n_nodes, n_nodes);
+    system.n_cells = n_cells;
+    system.n_nodes = n_nodes;
+    system.n_first = n_nodes;
     Ok(())
 }
 
@@ -783,7 +789,7 @@ fn parse_event_size(text: &str) -> Result<u64, String> {
 
 fn parse_handler_time(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
-    if HANDLER_TIME_MAX < time {
+    if time > HANDLER_TIME_MAX {
         return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
     }
     Ok(time)

@@ -155,8 +155,9 @@ impl Cluster {
 
     /// The part of a project that runs here. Only the first cell has the dependencies, the setup and the fixed ports.
     pub fn part_of(&self, mut project: Project) -> Project {
-        if self.cell().is_some_and(|cell| 1 < cell.number) {
-            (project.dependencies, project.setup) = (Vec::new(), None);
+        if self.cell().is_some_and(|cell| cell.number > 1) {
+            project.dependencies = Vec::new();
+            project.setup = None;
             project.services.iter_mut().for_each(|service| service.first_port = None);
         }
         project
@@ -178,7 +179,8 @@ impl Cluster {
 
     /// The nodes, and then the instances.
     pub fn daemons(&self) -> Result<Vec<Daemon>, LaunchError> {
-        let (nodes, instances) = (self.nodes(), self.instances()?);
+        let nodes = self.nodes();
+        let instances = self.instances()?;
         Ok(nodes
             .iter()
             .map(ClusterNode::daemon)
@@ -302,7 +304,7 @@ impl Cluster {
         config.cluster.address = addresses.get(&node.id).cloned().unwrap_or_default();
         // If there was one first node, and it has lost its data, it must not create another cluster.
         let is_only_first = addresses.keys().all(|id| is_joined(id) != (*id == node.id));
-        let is_wiped = is_only_first && 1 < addresses.len() && !node.has_data();
+        let is_wiped = is_only_first && addresses.len() > 1 && !node.has_data();
         let is_joining = is_joined(&node.id) || is_wiped;
         config.cluster.nodes =
             ports::known_addresses(&addresses, node.id, is_joining, |id| !is_joined(id));
@@ -311,7 +313,8 @@ impl Cluster {
         config.instances.listen = Some(ports::instances_address(config.http.port));
         config.client = ClientConfig::default();
         // The user's shell may have the settings for an instance.
-        (config.connect, config.credential) = (String::new(), Secret::default());
+        config.connect = String::new();
+        config.credential = Secret::default();
         config.credential_file = PathBuf::new();
         write_private_file(&node.settings_file(), &(SETTINGS_HEAD.to_owned() + &file_of(&config)))
     }

@@ -31,8 +31,9 @@ pub async fn provide(
     service: &ProjectService,
     file: &Path,
 ) -> Result<Replaced, LaunchError> {
-    let (name, permissions, mut replaced) =
-        (&service.name, &service.permissions, Replaced::default());
+    let name = &service.name;
+    let permissions = &service.permissions;
+    let mut replaced = Replaced::default();
     let new = NewCredential::new(name, permissions);
     let issued = match client.call(CreateCredential::request(&new)).await {
         Err(ClientError::Refused(problem)) if problem.status == 409 => {

@@ -111,7 +111,8 @@ impl Daemon {
     /// Starts the program unless it runs, with all its output in the log. This process must be
     /// `tidings`, whose command `detached` starts the program.
     pub(crate) fn start(self, mut program: NodeCommand) -> Result<Launch, LaunchError> {
-        let (log_path, launch) = (self.log_file(), self.resumed());
+        let log_path = self.log_file();
+        let launch = self.resumed();
         let failed = |error: io::Error| LaunchError::file(&log_path, error);
         let log = File::options().create(true).append(true).open(&log_path).map_err(failed)?;
         // The process inherits the lock with its output, and so holds it until it ends.

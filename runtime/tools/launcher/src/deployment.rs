@@ -83,7 +83,8 @@ impl Deployment<'_> {
         programs: &[ProjectService],
         instances: Vec<Instance>,
     ) -> Result<Vec<Instance>, LaunchError> {
-        let (mut surplus, mut kept) = (Vec::new(), Vec::new());
+        let mut surplus = Vec::new();
+        let mut kept = Vec::new();
         for instance in instances {
             let InstanceName { service, number } = &instance.name;
             let port = instance.record()?.port;
@@ -109,7 +110,8 @@ impl Deployment<'_> {
     ) -> Result<(), LaunchError> {
         let wanted: Vec<_> =
             programs.iter().flat_map(|it| self.first_instances(it, it.n_instances)).collect();
-        let (mut current, mut outdated) = (Vec::new(), Vec::new());
+        let mut current = Vec::new();
+        let mut outdated = Vec::new();
         for instance in running.iter().cloned() {
             let record = instance.record()?;
             let has_port = self.service_of(&instance)?.has_port;
@@ -130,7 +132,7 @@ impl Deployment<'_> {
         service: &ProjectService,
         n_instances: u16,
     ) -> Result<(), LaunchError> {
-        if 0 < n_instances {
+        if n_instances > 0 {
             self.prepare(service).await?;
         }
         let mut surplus = self.cluster.instances()?;
@@ -273,7 +275,8 @@ impl Deployment<'_> {
     /// Starts the instances that do not run, all at once. Returns the first failure after each of
     /// them is ready or has failed.
     async fn start_missing(&self, instances: &[Instance]) -> Result<(), LaunchError> {
-        let (began, mut launches) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut launches = Vec::new();
         for instance in instances.iter().filter(|instance| !instance.is_running()) {
             let has_port = self.service_of(instance)?.has_port;
             let port = has_port.then(|| self.choose_port(instance)).transpose()?;
@@ -322,7 +325,8 @@ impl Deployment<'_> {
         instance: &Instance,
         port: Option<u16>,
     ) -> Result<(NodeCommand, StartRecord), LaunchError> {
-        let (service, daemon) = (self.service_of(instance)?, instance.daemon());
+        let service = self.service_of(instance)?;
+        let daemon = instance.daemon();
         let file = absolute(&self.cluster.credentials_dir().join(service.name.as_str()))?;
         let connect = match service.protocol {
             Protocol::Instance => self.cluster.instances_addresses(),
@@ -357,8 +361,9 @@ impl Deployment<'_> {
         began: Instant,
     ) -> Result<(), LaunchError> {
         let client = self.cluster.client()?;
-        let (checks, dir, name) =
-            (instance.record()?.checks, self.cluster.dir().to_owned(), instance.name.clone());
+        let checks = instance.record()?.checks;
+        let dir = self.cluster.dir().to_owned();
+        let name = instance.name.clone();
         loop {
             // A child stops running a moment before it has a status, so only its status counts.
             let status = launch.ended()?;
@@ -382,7 +387,7 @@ impl Deployment<'_> {
                     reason: check.detail,
                 });
             }
-            if READY_TIMEOUT < began.elapsed() {
+            if began.elapsed() > READY_TIMEOUT {
                 let reason = format!("after {READY_TIMEOUT:?}: {}", check.detail);
                 let log = launch.quoted_log();
                 return Err(LaunchError::InstanceNotReady { dir, instance: name, reason, log });

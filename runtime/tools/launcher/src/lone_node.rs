@@ -84,7 +84,8 @@ mod tests {
             fs::create_dir_all(from.join(path).parent().unwrap()).unwrap();
             fs::write(from.join(path), "").unwrap();
         }
-        let (id, cluster) = (NodeId::new(1), ClusterId::new([1; 16]));
+        let id = NodeId::new(1);
+        let cluster = ClusterId::new([1; 16]);
         LoneNode { dir: from.to_owned(), id, cluster }.move_to(to).unwrap();
         assert!(
             ["IDENTITY", "services/a.redb", "log/0.seg", "archive/0.events"]

@@ -139,7 +139,8 @@ impl NodeProcess {
     /// Waits until the node says at this HTTP port that it is ready. Fails if the process ends first,
     /// and with [`io::ErrorKind::TimedOut`] after `timeout`.
     pub async fn wait_until_ready(&mut self, port: u16, timeout: Duration) -> io::Result<()> {
-        let (deadline, mut connection) = (Instant::now() + timeout, Connection::local(port));
+        let deadline = Instant::now() + timeout;
+        let mut connection = Connection::local(port);
         while !connection.is_node_ready().await {
             if let Some(status) = self.ended()? {
                 return Err(io::Error::other(format!("the node ended with {status}")));
@@ -209,7 +210,8 @@ impl NodeProcess {
     /// Sends SIGTERM to its whole group, and waits until the group is empty, for at most `timeout`.
     pub async fn stop_group(&mut self, timeout: Duration) {
         self.signal_group(Signal::TERM);
-        let (group, deadline) = (Pid::from_child(&self.child), Instant::now() + timeout);
+        let group = Pid::from_child(&self.child);
+        let deadline = Instant::now() + timeout;
         // The leader stays in its group until its status has been read.
         while self.ended().is_ok()
             && test_kill_process_group(group).is_ok()

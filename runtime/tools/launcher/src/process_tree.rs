@@ -19,7 +19,8 @@ pub(crate) fn kill(root: Pid) -> Vec<Pid> {
 /// Sends a signal to the whole tree, and returns its processes.
 pub(crate) fn signal(root: Pid, signal: Signal) -> Vec<Pid> {
     let parents = parents();
-    let (mut tree, mut unvisited) = (Vec::new(), vec![root]);
+    let mut tree = Vec::new();
+    let mut unvisited = vec![root];
     while let Some(pid) = unvisited.pop() {
         unvisited.extend(parents.iter().filter(|(_, parent)| *parent == pid).map(|it| it.0));
         // This fails if the process has ended meanwhile.

@@ -197,7 +197,8 @@ struct ServiceTable {
 
 impl From<DependencyTable> for ServiceTable {
     fn from(DependencyTable { command, env, port, ready, stop_signal }: DependencyTable) -> Self {
-        let (protocol, port) = (Protocol::None, port.map(NonZeroU16::get));
+        let protocol = Protocol::None;
+        let port = port.map(NonZeroU16::get);
         Self { command, protocol, env, port, ready, stop_signal, ..Self::default() }
     }
 }
@@ -265,7 +266,8 @@ impl Project {
     pub fn service(&self, name: &str) -> Result<&ProjectService, LaunchError> {
         self.programs().find(|service| service.name.as_str() == name).ok_or_else(|| {
             let known: Vec<_> = self.services.iter().map(|it| it.name.as_str()).collect();
-            let (file, name) = (self.file.clone(), name.to_owned());
+            let file = self.file.clone();
+            let name = name.to_owned();
             LaunchError::NoService { file, name, known: known.join(", ") }
         })
     }
@@ -332,15 +334,15 @@ impl ProjectService {
 
     /// Checks that the service can have this many instances. The error is a sentence for the user.
     pub fn check_count(&self, n_instances: u16) -> Result<(), String> {
-        if self.is_dependency() && 1 < n_instances {
+        if self.is_dependency() && n_instances > 1 {
             return Err(format!("{} is a dependency, which has only one instance", self.name));
         }
-        if CREDENTIAL_INSTANCES_MAX < usize::from(n_instances) {
+        if usize::from(n_instances) > CREDENTIAL_INSTANCES_MAX {
             let limit = CREDENTIAL_INSTANCES_MAX;
             return Err(format!("{n_instances} instances exceed the limit of {limit}"));
         }
         match self.first_port {
-            Some(first) if 0 < n_instances && self.port_of(n_instances).is_none() => {
+            Some(first) if n_instances > 0 && self.port_of(n_instances).is_none() => {
                 Err(format!("there are not enough ports above {first} for {n_instances} instances"))
             }
             _ => Ok(()),
@@ -358,15 +360,19 @@ impl ProjectService {
         if is_executable || self.program.is_relative() {
             return Ok(());
         }
-        let (service, program) = (self.name.clone(), self.program.clone());
+        let service = self.name.clone();
+        let program = self.program.clone();
         Err(LaunchError::NoServiceProgram { service, program })
     }
 
     /// The command line of one instance. A client of the HTTP API also needs [`Self::with_secret`].
     pub fn command(&self, place: Placement<'_>) -> NodeCommand {
-        let with_data = |text: String| match self.is_dependency() {
-            true => text.replace(DATA_PLACEHOLDER, &place.data_dir.to_string_lossy()),
-            false => text,
+        let with_data = |text: String| {
+            if self.is_dependency() {
+                text.replace(DATA_PLACEHOLDER, &place.data_dir.to_string_lossy())
+            } else {
+                text
+            }
         };
         let arguments = self.arguments.iter().map(|word| with_data(fill(word, place.port)));
         let mut command = NodeCommand::new(&self.program, arguments, place.log);
@@ -386,9 +392,10 @@ impl ProjectService {
             .setting("connect", place.connect.join(","))
             .setting("credential_file", place.credential_file.display())
             .setting("http.port", place.port.unwrap_or_default());
-        match self.has_data_dir {
-            true => command.setting("node.data_dir", place.data_dir.display()),
-            false => command,
+        if self.has_data_dir {
+            command.setting("node.data_dir", place.data_dir.display())
+        } else {
+            command
         }
     }
 

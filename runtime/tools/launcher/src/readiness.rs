@@ -106,8 +106,10 @@ impl ProcessReport {
             Some(process) if is_suspended(process) => ProcessState::Suspended,
             Some(_) => ProcessState::NotReady,
         };
-        let (pid, log) = (process.map(|pid| pid.as_raw_nonzero().get()), daemon.log_file());
-        let (name, log) = (daemon.name.clone(), log.display().to_string());
+        let pid = process.map(|pid| pid.as_raw_nonzero().get());
+        let log = daemon.log_file();
+        let name = daemon.name.clone();
+        let log = log.display().to_string();
         Self { name, pid, url, role: None, state, reason: None, log }
     }
 
@@ -146,7 +148,8 @@ pub async fn wait_until_ready(
         let mut waiting = None;
         for StartedNode { node, launch } in &mut *started {
             if let Some(status) = launch.ended()? {
-                let (dir, program) = (cluster.dir().to_owned(), cluster.program().join(" "));
+                let dir = cluster.dir().to_owned();
+                let program = cluster.program().join(" ");
                 let log = launch.quoted_log();
                 return Err(LaunchError::NotStarted { dir, node: node.id, program, status, log });
             }

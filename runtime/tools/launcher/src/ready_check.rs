@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_wrapper_owns_the_instance_of_its_child() {
-        let (child, wrapper) = (std::process::id(), std::os::unix::process::parent_id());
+        let child = std::process::id();
+        let wrapper = std::os::unix::process::parent_id();
         let owns = |pid, named| {
             Started { pid, at: SystemTime::UNIX_EPOCH }
                 .owns(&InstanceInfo { pid: named, ..InstanceInfo::default() })

@@ -85,7 +85,9 @@ fn connect(
         certs::issue(&authority, node.id, &certs)?;
         let nodes = ports::known_addresses(&addresses, node.id, !is_first(&node.id), is_first);
         let address = ports::link_address(node.port);
-        (node.cluster.nodes, node.cluster.address, node.cluster.certs) = (nodes, address, certs);
+        node.cluster.nodes = nodes;
+        node.cluster.address = address;
+        node.cluster.certs = certs;
     }
     Ok(nodes)
 }

@@ -31,7 +31,7 @@ fn check_cases(mut program: Command, tool: &str) -> usize {
     let n_valid: usize = cases.iter().map(|case| case.valid.len()).sum();
     let n_wrong: usize = cases.iter().map(|case| case.wrong.len()).sum();
     println!("{tool}: {} schemas, {n_valid} payloads accepted, {n_wrong} refused", cases.len());
-    assert!(0 < n_valid && 0 < n_wrong);
+    assert!(n_valid > 0 && n_wrong > 0);
     cases.len()
 }
 

@@ -81,7 +81,8 @@ mod tests {
     /// A run skips as many uncompressed bytes as its compressed section takes in the entry.
     #[test]
     fn run_is_not_taken_for_the_next_section() {
-        let (mut agreement, node) = (Agreement::default(), NodeId::new(1));
+        let mut agreement = Agreement::default();
+        let node = NodeId::new(1);
         assert_eq!(agreement.applied(node, (3, 40, 200), 7), Ok(()));
         assert_eq!(agreement.applied(node, (3, 240, 0), 8), Ok(()));
         assert!(agreement.applied(node, (3, 40, 200), 8).is_err());

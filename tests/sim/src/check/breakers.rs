@@ -23,7 +23,7 @@ fn can_open(results: &Results, from_us: u64, to_us: u64) -> bool {
     let mut events = BTreeSet::new();
     errors.take_while(|(at_us, _)| from_us <= *at_us).any(|(_, event)| {
         events.insert(*event);
-        OPENING_EVENTS <= events.len()
+        events.len() >= OPENING_EVENTS
     })
 }
 

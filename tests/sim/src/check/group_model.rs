@@ -97,7 +97,7 @@ pub(crate) struct Attempt {
 
 impl Attempt {
     pub(crate) const fn is_retry(&self) -> bool {
-        1 < self.number
+        self.number > 1
     }
 }
 
@@ -212,10 +212,11 @@ impl GroupModel {
             return;
         };
         self.key_ended_us.insert(event.key, now_us);
-        if let Some(ended_us) = self.turn_ended_us.get_mut(usize::from(1 < attempt)) {
+        if let Some(ended_us) = self.turn_ended_us.get_mut(usize::from(attempt > 1)) {
             *ended_us = now_us;
         }
-        let (node, breaker) = (worker.0, event.breaker());
+        let node = worker.0;
+        let breaker = event.breaker();
         let results = [
             self.results.entry(breaker).or_default(),
             self.member_results.entry((breaker, node)).or_default(),

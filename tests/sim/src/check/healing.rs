@@ -23,7 +23,7 @@ pub(crate) fn check_dead_letter(event: &Unsettled, outage_us: &Range<u64>) -> Re
     let outage_us = outage_us.start..outage_us.end + FAILING_US;
     let was_in_outage = event.failures.iter().any(|failure| outage_us.contains(&failure.at_us));
     // A stateful group refuses an event without a key, and runs no handler for it.
-    if was_in_outage || (KEYLESS <= event.key && event.failures.is_empty()) {
+    if was_in_outage || (event.key >= KEYLESS && event.failures.is_empty()) {
         return Ok(());
     }
     Err(format!("I34: a good event has become a dead letter: {event:?}"))

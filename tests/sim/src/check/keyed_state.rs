@@ -86,7 +86,8 @@ impl KeyedState {
     pub(crate) fn add(&mut self, place: Place, (event, key): (u64, u64)) {
         self.n_events += 1;
         self.waiting.remove(&event);
-        let (order, successes) = (self.n_events, Vec::new());
+        let order = self.n_events;
+        let successes = Vec::new();
         self.open.insert(place, OpenEvent { order, event, key, successes, is_invalidated: false });
     }
 
@@ -95,7 +96,7 @@ impl KeyedState {
         self.emitted.extend(success.emitted);
         let Some(event) = self.open.get_mut(&place) else { return false };
         event.successes.push(success);
-        event.is_invalidated && 1 < event.successes.len()
+        event.is_invalidated && event.successes.len() > 1
     }
 
     /// An event is in its topic, or is scheduled.
@@ -171,7 +172,7 @@ impl KeyedState {
             run.sort_unstable_by_key(|event| event.order);
             let row = rows.remove(&key).unwrap_or_else(|| self.row(key));
             stats.committed_successes += run.len() as u64;
-            stats.shared_commits += u64::from(1 < run.len());
+            stats.shared_commits += u64::from(run.len() > 1);
             stats.committed_emits += self.check_run((key, &run), &row, &mut stored)?;
             self.replace_row(key, row, wall_ms)?;
         }
@@ -180,10 +181,12 @@ impl KeyedState {
         }
         let mut edited_keys = Vec::new();
         for (key, row) in rows {
-            let (old, mut is_edited) = (self.row(key), false);
+            let old = self.row(key);
+            let mut is_edited = false;
             for (edit, is_applied) in &mut self.edits {
                 if key_number(&edit.key) == key && edited(&old, edit) == row {
-                    (*is_applied, is_edited) = (true, true);
+                    *is_applied = true;
+                    is_edited = true;
                 }
             }
             if !is_edited && row != old {
@@ -208,7 +211,8 @@ impl KeyedState {
         stored: &mut BTreeSet<u64>,
     ) -> Result<u64, String> {
         let first_open = self.open.values().filter(|it| it.key == key).min_by_key(|it| it.order);
-        let (mut rows, mut n_emitted) = (vec![self.row(key)], 0);
+        let mut rows = vec![self.row(key)];
+        let mut n_emitted = 0;
         for OpenEvent { order, event, successes, .. } in run {
             if let Some(earlier) = first_open.filter(|it| it.order < *order) {
                 return Err(format!("I21: event {event} is applied before {}", earlier.event));
@@ -237,7 +241,8 @@ impl KeyedState {
     }
 
     fn replace_row(&mut self, key: u64, row: Bytes, wall_ms: u64) -> Result<(), String> {
-        let (old, new) = (parse(&self.row(key)).timers, parse(&row).timers);
+        let old = parse(&self.row(key)).timers;
+        let new = parse(&row).timers;
         let is_indexed =
             |it: &RowTimer| self.index.contains(&it.index_key(key_text(key).as_bytes()));
         for removed in old.iter().filter(|timer| !new.contains(timer)) {

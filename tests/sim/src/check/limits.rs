@@ -27,7 +27,7 @@ pub(crate) fn check_limits(
         if let Some(max) = concurrency.map(|max| max.get() as usize) {
             let n_calls = model.n_calls(of_tenant);
             stats.at_concurrency_limit += u64::from(n_calls == max);
-            if max < n_calls {
+            if n_calls > max {
                 return Err(format!(
                     "I31: {} runs {n_calls} handlers, and its limit is {max}",
                     who()
@@ -56,10 +56,11 @@ pub(crate) fn check_pools(
     attempt: &Attempt,
     stats: &mut Stats,
 ) -> Result<(), String> {
-    let (n_bytes_max, n_events_max) = (workload.payload_bytes / 2, workload.tracked_events / 2);
+    let n_bytes_max = workload.payload_bytes / 2;
+    let n_events_max = workload.tracked_events / 2;
     let n_bytes: usize = model.running.iter().map(|it| it.n_bytes).sum();
     let largest = model.running.iter().map(|it| it.n_bytes).max().unwrap_or_default();
-    if n_bytes_max < n_bytes - largest {
+    if n_bytes - largest > n_bytes_max {
         return Err(format!(
             "I29: handlers hold {n_bytes} bytes, and the group's share is {n_bytes_max}"
         ));
@@ -69,7 +70,7 @@ pub(crate) fn check_pools(
     }
     stats.beyond_tracked_pool += 1;
     let rank = model.rank(attempt.place);
-    if n_events_max <= rank {
+    if rank >= n_events_max {
         return Err(format!(
             "I29: an event starts behind {rank} unsettled events, and the group may track {n_events_max}"
         ));

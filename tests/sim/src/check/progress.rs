@@ -108,7 +108,7 @@ impl Moment<'_> {
         let n_bytes_max = rest / 8 * 3;
         let n_running: usize = self.model.running.iter().map(|it| size(it.n_bytes)).sum();
         let n_unsettled: usize = self.model.unsettled.values().map(|it| size(it.n_bytes)).sum();
-        if n_unsettled <= n_bytes_max && 1 << 20 < n_bytes_max {
+        if n_unsettled <= n_bytes_max && n_bytes_max > 1 << 20 {
             return Some(0);
         }
         let fits = n_running == 0 || n_running + size(event.n_bytes) <= n_bytes_max;

@@ -43,8 +43,10 @@ impl Steps {
         if is_durable {
             known.durable = status.term;
         }
-        let (is_same_start, before) = (known.start == start, known.last);
-        (known.start, known.last) = (start, *status);
+        let is_same_start = known.start == start;
+        let before = known.last;
+        known.start = start;
+        known.last = *status;
         let is_ordered = status.applied <= status.commit && status.commit <= status.last_index;
         // After a restart, the replica learns the commit index again only after a while.
         let is_progress = !is_same_start

@@ -71,7 +71,8 @@ impl ArchiveSubject {
         for offset in 0..self.end.get() {
             let blocks = reader.read_disk(TOPIC, Offset::new(offset), 1)?;
             let block = blocks.first().ok_or_else(|| Stop::wrong(format!("{offset} is gone")))?;
-            let (key, event) = (key_at(offset), block.event(Offset::new(offset)));
+            let key = key_at(offset);
+            let event = block.event(Offset::new(offset));
             let is_replaced = !key.is_empty() && offset + (KEYS.len() as u64) < self.end.get();
             match event {
                 Some(event) if event.id() == offset.to_string() && !self.gaps.contains(&offset) => {
@@ -100,7 +101,8 @@ fn key_at(offset: u64) -> &'static str {
 fn block(first: Offset) -> Block {
     let mut builder = RecordsBuilder::with_capacity(0);
     for offset in first.get()..first.get() + u64::from(FILE_EVENTS) {
-        let (id, key) = (&offset.to_string(), key_at(offset).as_bytes());
+        let id = &offset.to_string();
+        let key = key_at(offset).as_bytes();
         builder.push(&NewEvent { id, kind: "t.v1", key, time_ms: 5, headers: b"", payload: b"{}" });
     }
     let section = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0));

@@ -21,7 +21,8 @@ pub(crate) fn flip_bits(
     args: Args,
     summary: &mut Summary,
 ) {
-    let (mut rng, before) = (SplitMix::new(args.seed), summary.n_flips);
+    let mut rng = SplitMix::new(args.seed);
+    let before = summary.n_flips;
     for folder in FOLDERS {
         let (disk, _) = complete_run(make, ending);
         for file in disk.list(folder).unwrap_or_default() {
@@ -48,7 +49,8 @@ fn complete_run(
     make: fn() -> Box<dyn CrashSubject>,
     ending: Ending,
 ) -> (MemoryDisk, Box<dyn CrashSubject>) {
-    let (disk, mut subject) = (MemoryDisk::new(), make());
+    let disk = MemoryDisk::new();
+    let mut subject = make();
     // `enumerate` reports a failure of an undisturbed run.
     drop(subject.run(&disk, ending));
     disk.end_process();

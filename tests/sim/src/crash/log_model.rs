@@ -65,7 +65,8 @@ impl Model {
     /// Reads the content of an opened log.
     pub(crate) fn of(opened: &OpenedLog, replayed: &[Entry]) -> Result<Self, Stop> {
         let OpenedLog { log, hard_state, purged, .. } = opened;
-        let (purged, hard_state) = (*purged, *hard_state);
+        let purged = *purged;
+        let hard_state = *hard_state;
         let mut model = Self { entries: BTreeMap::new(), purged, hard_state };
         let mut next = log.first_index();
         while next <= log.last_index() {
@@ -76,7 +77,8 @@ impl Model {
             for entry in read {
                 let known = log.term(entry.index);
                 if entry.index != next || known != Some(entry.term) {
-                    let (index, term) = (entry.index, entry.term);
+                    let index = entry.index;
+                    let term = entry.term;
                     let what = format!("read entry {index} of term {term} for {next} of {known:?}");
                     return Err(Stop::wrong(what));
                 }
@@ -94,7 +96,8 @@ impl Model {
     }
 
     fn describe(&self) -> String {
-        let (purged, hard_state) = (self.purged.0, self.hard_state);
+        let purged = self.purged.0;
+        let hard_state = self.hard_state;
         format!("entries {purged}..={} with {hard_state:?}", self.last())
     }
 }
@@ -136,7 +139,8 @@ impl Expected {
             let Some(op) = ops.next() else { break };
             candidate.apply(op);
         }
-        let (found, acked) = (found.describe(), self.acked.describe());
+        let found = found.describe();
+        let acked = self.acked.describe();
         Err(Stop::wrong(format!("found {found}; acknowledged were {acked}")))
     }
 }

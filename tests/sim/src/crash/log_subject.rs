@@ -106,7 +106,9 @@ impl LogSubject {
         log.restore(replayed);
         let next = self.expected.acked().clone();
         log.applied(next.hard_state.commit.max(found));
-        let (jobs, ops, writer) = (Vec::new(), Vec::new(), opened.writer);
+        let jobs = Vec::new();
+        let ops = Vec::new();
+        let writer = opened.writer;
         Ok(Running { subject: self, disk, log, writer, jobs, ops, next })
     }
 }
@@ -161,7 +163,8 @@ impl Running<'_> {
     }
 
     fn append(&mut self, n_entries: u64, n_bytes: usize) {
-        let (last, term) = (self.next.last(), self.term());
+        let last = self.next.last();
+        let term = self.term();
         self.append_behind(last, n_entries, n_bytes, term);
     }
 
@@ -226,7 +229,8 @@ impl Running<'_> {
     }
 
     fn checkpoint_of(&mut self, index: LogIndex, term: Term) -> Checkpoint {
-        let (consensus, state) = (vec![1; 9], vec![index.get() as u8; 5000]);
+        let consensus = vec![1; 9];
+        let state = vec![index.get() as u8; 5000];
         Checkpoint { index, term, consensus, state, local: self.log.local_part() }
     }
 

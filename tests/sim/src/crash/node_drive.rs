@@ -201,11 +201,13 @@ impl<'a> Node<'a> {
             for output in std::mem::take(&mut out) {
                 self.execute(output, &mut inputs)?;
             }
-            let (state, term) = (self.replica().state().clone(), self.replica().status().term);
+            let state = self.replica().state().clone();
+            let term = self.replica().status().term;
             if self.promises.state.applied() < state.applied() {
                 if self.promises.last_write != self.replica().store().newest() {
                     let ExportedPage { rows, last_write, .. } = self.rows()?;
-                    (self.promises.rows, self.promises.last_write) = (rows, last_write);
+                    self.promises.rows = rows;
+                    self.promises.last_write = last_write;
                 }
                 self.promises.state = state;
                 self.promises.term = self.promises.term.max(term);
@@ -263,7 +265,8 @@ impl<'a> Node<'a> {
 
     fn applied(&mut self, effect: &Effect) -> Result<(), Stop> {
         let Effect::BatchReply(published) = effect else { return Ok(()) };
-        let (producer, sequence) = (published.producer, published.sequence.get());
+        let producer = published.producer;
+        let sequence = published.sequence.get();
         let placed = match &published.result {
             Ok(placed) => *placed,
             Err(refused) => {
@@ -275,7 +278,8 @@ impl<'a> Node<'a> {
             return if known.offset_range == placed {
                 Ok(())
             } else {
-                let (first, then) = (known.offset_range.first, placed.first);
+                let first = known.offset_range.first;
+                let then = placed.first;
                 Err(Stop::wrong(format!("batch {sequence} has offset {first} and offset {then}")))
             };
         }

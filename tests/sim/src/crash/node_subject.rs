@@ -82,10 +82,12 @@ fn compare(
     let mut effects = Vec::new();
     let status = node.replica().status();
     if status.term < node.promises.term {
-        let (term, known) = (status.term, node.promises.term);
+        let term = status.term;
+        let known = node.promises.term;
         return Err(Stop::wrong(format!("the term went back from {known} to {term}")));
     }
-    let (state, known) = (node.replica().state(), expected.applied());
+    let state = node.replica().state();
+    let known = expected.applied();
     if state.applied() < known {
         let applied = state.applied();
         return Err(Stop::wrong(format!("entry {known} was applied, {applied} is the last now")));

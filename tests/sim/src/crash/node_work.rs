@@ -69,7 +69,9 @@ fn publish(node: &mut Node<'_>, number: u8) -> Result<(), Stop> {
         let id = format!("{number}-{sequence}-{event}");
         let payload = id.repeat(1 + node.promises.rng.below(120) as usize);
         let key = [b'a' + (sequence + event) as u8 % 3];
-        let (kind, headers, payload) = ("user.v1", b"", payload.as_bytes());
+        let kind = "user.v1";
+        let headers = b"";
+        let payload = payload.as_bytes();
         builder.push(&NewEvent { id: &id, kind, key: &key, time_ms: 5, headers, payload });
     }
     let section = builder.finish(TOPIC, producer, Sequence::new(sequence));
@@ -79,8 +81,11 @@ fn publish(node: &mut Node<'_>, number: u8) -> Result<(), Stop> {
 
 /// Schedules an event that never becomes due, so that the store has rows of several pages.
 fn schedule(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
-    let (mut builder, id) = (RecordsBuilder::with_capacity(0), format!("later-{step}"));
-    let (kind, time_ms, payload) = ("user.v1", u64::MAX - step, &[7; 1_500]);
+    let mut builder = RecordsBuilder::with_capacity(0);
+    let id = format!("later-{step}");
+    let kind = "user.v1";
+    let time_ms = u64::MAX - step;
+    let payload = &[7; 1_500];
     builder.push(&NewEvent { id: &id, kind, key: b"", time_ms, headers: b"", payload });
     builder.mark_scheduled();
     let records = builder.finish(TOPIC, ProducerId::NONE, Sequence::new(0)).to_vec();
@@ -88,7 +93,8 @@ fn schedule(node: &mut Node<'_>, step: u64) -> Result<(), Stop> {
 }
 
 fn retry(after: Duration) -> DeliveryResult {
-    let (class, message) = (FailureClass::Error, "no such address".to_owned());
+    let class = FailureClass::Error;
+    let message = "no such address".to_owned();
     DeliveryResult::Retry { after, class, message }
 }
 

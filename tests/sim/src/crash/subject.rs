@@ -101,7 +101,8 @@ pub(crate) struct Starts {
 impl Starts {
     /// Opens the log of the node.
     pub(crate) fn open(&mut self, disk: &MemoryDisk) -> Result<OpenedLog, Stop> {
-        let (cluster, node) = (ClusterId::new([7; 16]), NodeId::new(1));
+        let cluster = ClusterId::new([7; 16]);
+        let node = NodeId::new(1);
         let fresh = Identity { cluster, node, incarnation: Incarnation::default() };
         let disk: std::sync::Arc<dyn Disk> = std::sync::Arc::new(disk.clone());
         let options =

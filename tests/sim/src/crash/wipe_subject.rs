@@ -38,8 +38,8 @@ impl CrashSubject for WipeSubject {
         let mut node = Node::open(&mut self.promises, disk, self.starts.open(disk)?)?;
         fill(&mut node)?;
         let keys = [KeyDigest::of(&ERASED.to_le_bytes())].into();
-        let (scope, through) =
-            (ErasureScope { keys, topics: None }, node.replica().state().applied());
+        let scope = ErasureScope { keys, topics: None };
+        let through = node.replica().state().applied();
         execute(
             &mut node,
             Command::Erase { scope, through, cut: ErasureCut::default(), is_urgent: true },
@@ -52,7 +52,8 @@ impl CrashSubject for WipeSubject {
     }
 
     fn restart(&mut self, disk: &MemoryDisk) -> Result<(), Stop> {
-        let (known, rows) = (self.promises.state.clone(), self.promises.rows.clone());
+        let known = self.promises.state.clone();
+        let rows = self.promises.rows.clone();
         let mut node = Node::open(&mut self.promises, disk, self.starts.open(disk)?)?;
         let erased = known.last_erased_entry();
         if node.replica().state().last_erased_entry() < erased {
@@ -60,7 +61,7 @@ impl CrashSubject for WipeSubject {
         }
         compare(&node, disk)?;
         wipe(&mut node, disk)?;
-        if LogIndex::ZERO < erased && node.rows()?.rows != rows {
+        if erased > LogIndex::ZERO && node.rows()?.rows != rows {
             return Err(Stop::wrong("the wipe has changed the rows"));
         }
         Ok(())
@@ -98,7 +99,8 @@ fn fill(node: &mut Node<'_>) -> Result<(), Stop> {
 fn batch(keys: &[u64]) -> RecordsBuilder {
     let mut builder = RecordsBuilder::with_capacity(0);
     for &number in keys {
-        let (key, payload) = (&number.to_le_bytes(), &payload::encode(number, number, 0));
+        let key = &number.to_le_bytes();
+        let payload = &payload::encode(number, number, 0);
         builder.push(&NewEvent {
             id: "1",
             kind: "t.v1",
@@ -130,8 +132,9 @@ fn wipe(node: &mut Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
 }
 
 fn compare(node: &Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
-    let (state, reader) = (node.replica().state(), node.replica().reader());
-    let is_erased = LogIndex::ZERO < state.last_erased_entry();
+    let state = node.replica().state();
+    let reader = node.replica().reader();
+    let is_erased = state.last_erased_entry() > LogIndex::ZERO;
     let end = state.topic(TOPIC).map_or(0, |topic| topic.end.get());
     for (offset, key) in (0..end).map(Offset::new).zip(KEYS.into_iter().cycle()) {
         let event = reader.read_disk(TOPIC, offset, 1)?.first().and_then(|it| it.event(offset));
@@ -140,7 +143,7 @@ fn compare(node: &Node<'_>, disk: &MemoryDisk) -> Result<(), Stop> {
             return Err(Stop::wrong(format!("offset {offset} has the key {found:?}")));
         }
     }
-    if LogIndex::ZERO < node.replica().wiped()
+    if node.replica().wiped() > LogIndex::ZERO
         && let Some(found) = remains::find(disk).find(|it| it.events.contains(&ERASED))
     {
         return Err(Stop::wrong(format!("the wipe has left the key in {}", found.path)));

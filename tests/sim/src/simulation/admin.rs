@@ -64,7 +64,7 @@ impl Admin {
         });
         let machines = plan.n_stores..plan.n_stores + plan.n_instances;
         let credentials = machines.map(|at| create_credential(plan, at, 0));
-        let private = (0 < plan.forbidden_percent).then(|| Command::CreateTopic {
+        let private = (plan.forbidden_percent > 0).then(|| Command::CreateTopic {
             name: TopicName::new("private").expect("the name is valid"),
         });
         let compaction = plan.compacts.then(|| Command::SetRetention {

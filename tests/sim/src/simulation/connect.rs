@@ -158,8 +158,8 @@ impl Simulation {
 
     /// Closes the links of a process that has ended. The other ends notice it later.
     pub(crate) fn close_links(&mut self, at: usize, exit: Exit) {
-        let (noticed_us, is_reset) =
-            (if exit == Exit::Silence { SILENCE_US } else { CLOSE_US }, exit == Exit::Reset);
+        let noticed_us = if exit == Exit::Silence { SILENCE_US } else { CLOSE_US };
+        let is_reset = exit == Exit::Reset;
         let process = (at, self.node(at).start);
         for (link, end) in self.links.of(process) {
             let delay = noticed_us / 8 + self.rng.below(noticed_us);
@@ -178,7 +178,7 @@ impl Simulation {
     pub(crate) fn suspend_links(&mut self, at: usize, for_us: u64) {
         let process = (at, self.node(at).start);
         for (link, _) in self.links.of(process) {
-            if SECOND < for_us {
+            if for_us > SECOND {
                 let delay = SECOND + self.rng.below(SECOND);
                 self.link_breaks(link, delay);
             }

@@ -41,7 +41,9 @@ impl Simulation {
 
     pub(crate) fn start_process(&mut self, at: usize) {
         let node = self.node(at);
-        let (id, is_flipped, admission) = (node.id, node.is_flipped, node.admission);
+        let id = node.id;
+        let is_flipped = node.is_flipped;
+        let admission = node.admission;
         self.node_mut(at).start += 1;
         self.trace.note(at as u64 | 1 << 40);
         let (store, incarnation) = match self.open(at) {
@@ -135,7 +137,8 @@ impl Simulation {
         let uncommitted_bytes_max = self.plan.uncommitted_bytes_max();
         let retention = self.plan.retention;
         let options = ReplicaOptions::new(node, seed);
-        let (flush_bytes, buffer_bytes_max) = (self.plan.flush_bytes, self.plan.buffer_bytes_max());
+        let flush_bytes = self.plan.flush_bytes;
+        let buffer_bytes_max = self.plan.buffer_bytes_max();
         let share_limits =
             if self.plan.shortage.is_some() { scaled_limits } else { options.share_limits };
         let options = ReplicaOptions {
@@ -170,7 +173,8 @@ impl Simulation {
             Err(tidings_replica::OpenError::Store(
                 error @ (StoreError::Io { .. } | StoreError::SyncFailed { .. }),
             )) => {
-                let (what, source) = ("opening the store".to_owned(), io::Error::other(error));
+                let what = "opening the store".to_owned();
+                let source = io::Error::other(error);
                 Err(OpenError::Io { what, source })
             }
             Err(error) => {
@@ -217,7 +221,8 @@ impl Simulation {
     pub(crate) fn end_process(&mut self, at: usize, exit: Exit) {
         self.compare_rows(at);
         let node = self.node_mut(at);
-        (node.nonce, node.admission) = (None, None);
+        node.nonce = None;
+        node.admission = None;
         let Some(running) = node.running.take() else { return };
         let id = self.node(at).id;
         self.trace.line(self.now_us, || format!("{id} ends"));

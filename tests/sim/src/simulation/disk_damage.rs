@@ -105,7 +105,7 @@ impl Simulation {
     /// Stops all nodes, restores the nodes in `restored` that have a copy, and starts each node
     /// after a time of its own, at most `down_us`.
     pub(crate) fn restore(&mut self, restored: &[usize], down_us: u64) {
-        self.may_fork = 1 < restored.len();
+        self.may_fork = restored.len() > 1;
         for at in 0..self.nodes.len() {
             if restored.contains(&at) && self.node(at).copy.is_some() {
                 self.roll_back(at);
@@ -162,6 +162,6 @@ fn newest_segment(disk: &SimDisk) -> Option<(String, u64)> {
     names.iter().rev().filter(|name| name.ends_with(".seg")).find_map(|name| {
         let path = format!("log/{name}");
         let n_bytes = disk.memory().bytes(&path)?.iter().rposition(|byte| *byte != 0)? as u64 + 1;
-        (SEGMENT_HEADER_BYTES < n_bytes).then_some((path, n_bytes))
+        (n_bytes > SEGMENT_HEADER_BYTES).then_some((path, n_bytes))
     })
 }

@@ -93,7 +93,8 @@ impl Simulation {
     pub(crate) fn emit(&mut self, at: usize, cause: &Delivery, section: Bytes) -> DeliveryResult {
         let records = Records::parse(section.clone()).expect("the simulator has built it");
         let topic = records.topic;
-        let (shares, group) = (self.known_shares(at), group_name(0));
+        let shares = self.known_shares(at);
+        let group = group_name(0);
         let emission = cause.emission(group.as_str(), records.n_bytes());
         if let Err(refused) = shares.check_emission(topic, records.timing(), &emission) {
             self.stats.emits_without_room += 1;

@@ -190,7 +190,7 @@ impl Simulation {
         let hiccup = if !self.is_steady() && self.rng.percent(1) { 100 * MS } else { 0 };
         let (until, by) = self.node(at).slow;
         let extra = hiccup + if self.now_us < until { by } else { 0 };
-        if 0 < extra {
+        if extra > 0 {
             self.disturb_for(extra);
         }
         usual + extra
@@ -282,7 +282,8 @@ impl Simulation {
 
     fn record_checkpoint(&mut self, at: usize, task: &Task) {
         let Task::Replica(DiskTask::WriteCheckpoint { index, state, .. }) = task else { return };
-        let (node, digest) = (self.id(at), state.digest());
+        let node = self.id(at);
+        let digest = state.digest();
         let agrees = self.agreement.state(node, index.get(), digest);
         self.require(agrees);
         self.record(HistoryEvent::Digest { node: node.get(), index: index.get(), digest });
@@ -355,7 +356,9 @@ impl Simulation {
 
     fn check_replica(&mut self, at: usize) {
         let node = self.node(at);
-        let (id, start, is_rolled_back) = (node.id, node.start, node.is_rolled_back);
+        let id = node.id;
+        let start = node.start;
+        let is_rolled_back = node.is_rolled_back;
         let (Some(store), Some(replica)) = (node.store(), node.replica()) else { return };
         let is_durable = store.is_written();
         let status = replica.status();

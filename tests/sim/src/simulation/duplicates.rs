@@ -53,10 +53,12 @@ impl Simulation {
         });
         let parts: Vec<_> = parts.collect();
         let request = parts.iter().map(|(id, kind, key, payload)| {
-            let (kind, key) = (kind.name(), key.as_bytes());
+            let kind = kind.name();
+            let key = key.as_bytes();
             NewEvent { id, kind, key, time_ms: 0, headers: &[], payload }
         });
-        let (request, now): (Vec<_>, _) = (request.collect(), self.mono(at));
+        let request: Vec<_> = request.collect();
+        let now = self.mono(at);
         let running = self.running_mut(at)?;
         let permit = running.gate.try_acquire(section_bytes(&request))?;
         let checks = vec![DuplicateCheck::Id; request.len()];
@@ -81,7 +83,8 @@ impl Simulation {
         if let Some(repeated) = self.rng.pick(candidates) {
             return repeated;
         }
-        let (event, key) = (self.calls.event(), self.rng.below(self.plan.n_keys));
+        let event = self.calls.event();
+        let key = self.rng.below(self.plan.n_keys);
         self.record_unanswered((event, key), topic.get());
         self.chosen_ids.published.entry(topic).or_default().push((event, key));
         self.chosen_ids.offsets.insert(event, None);

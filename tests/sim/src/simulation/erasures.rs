@@ -47,10 +47,11 @@ impl StoredEvent {
 
 impl Erasures {
     pub(crate) fn remember(&mut self, accepted: &Accepted) {
-        let (index, range) = (accepted.index, accepted.offset_range);
+        let index = accepted.index;
+        let range = accepted.offset_range;
         for (n_before, event) in (0..).zip(accepted.records.events().flatten()) {
-            let (offset, number) =
-                (range.first.plus(n_before), payload::decode(event.payload()).event);
+            let offset = range.first.plus(n_before);
+            let number = payload::decode(event.payload()).event;
             let stored = StoredEvent { index, topic: range.topic, offset, number };
             self.by_key.entry(KeyDigest::of(event.key())).or_default().insert(stored);
         }
@@ -108,7 +109,8 @@ impl Simulation {
     /// Checks a node after each start, erasure and wipe.
     pub(crate) fn check_erasures(&mut self, at: usize) {
         let Some(replica) = self.node(at).replica().filter(|_| self.plan.erases) else { return };
-        let (start, wiped) = (self.node(at).start, replica.wiped());
+        let start = self.node(at).start;
+        let wiped = replica.wiped();
         let now = (start, replica.state().last_erased_entry(), wiped);
         let before = self.erasures.checked.insert(at, now).unwrap_or_default();
         if before != now {
@@ -131,9 +133,11 @@ impl Simulation {
     pub(crate) fn unwiped(&self) -> Option<String> {
         self.stores().into_iter().find_map(|at| {
             let replica = self.node(at).replica()?;
-            let (state, wiped) = (replica.state(), replica.wiped());
-            let (last, n_pending) = (state.last_erased_entry(), state.erasures().len());
-            (wiped < last || 0 < n_pending).then(|| {
+            let state = replica.state();
+            let wiped = replica.wiped();
+            let last = state.last_erased_entry();
+            let n_pending = state.erasures().len();
+            (wiped < last || n_pending > 0).then(|| {
                 format!(
                     "I44: {} has wiped {wiped} of {last}, and {n_pending} erasures are pending",
                     self.id(at)

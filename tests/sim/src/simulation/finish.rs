@@ -109,7 +109,9 @@ impl Simulation {
     fn describe_replica(&self, at: usize) -> String {
         let id = self.id(at);
         let Some(replica) = self.node(at).replica() else { return format!("\n{id} does not run") };
-        let (status, members, awaited) = (replica.status(), replica.members(), replica.awaited());
+        let status = replica.status();
+        let members = replica.members();
+        let awaited = replica.awaited();
         format!("\n{id}: {status:?}, members {members:?}, awaits {awaited:?}")
     }
 
@@ -202,7 +204,7 @@ impl Simulation {
         assert_eq!(page.next(), None, "the rows of a run fit into one page");
         let index = page.last_write.0.get();
         let compared = self.agreement.rows(self.id(at), index, page.rows);
-        self.stats.row_checks += u64::from(0 < index && compared == Ok(true));
+        self.stats.row_checks += u64::from(index > 0 && compared == Ok(true));
         self.require(compared.map(drop));
         None
     }
@@ -213,12 +215,14 @@ impl Simulation {
         let Some(replica) = self.node(at).replica() else { return };
         let state = replica.state();
         let is_leader = self.node(at).leads();
-        let (index, digest) = (state.applied().get(), state.digest());
+        let index = state.applied().get();
+        let digest = state.digest();
         let mut seen = vec![HistoryEvent::Digest { node, index, digest }];
         for group in state.groups().collect::<Vec<_>>() {
             let id = group.id.get();
             for subscription in &group.subscriptions {
-                let (topic, floor) = (subscription.topic.get(), subscription.floor.get());
+                let topic = subscription.topic.get();
+                let floor = subscription.floor.get();
                 seen.push(HistoryEvent::Floor { node, group: id, topic, floor });
             }
             match dead_letters(replica, &group) {
@@ -254,7 +258,8 @@ impl Simulation {
                 from = from.max(block.offset_range.first.plus(block.offset_range.n_events.into()));
             }
         }
-        let (start, end) = (view.start.get(), view.end.get());
+        let start = view.start.get();
+        let end = view.end.get();
         self.record(HistoryEvent::ReadThrough { node, topic: topic.get(), start, end });
     }
 
@@ -268,7 +273,8 @@ impl Simulation {
         {
             if from.get() <= offset {
                 let content = payload::decode(event.payload());
-                let (event, is_whole) = (content.event, content.is_whole);
+                let event = content.event;
+                let is_whole = content.is_whole;
                 self.record(HistoryEvent::Read { node, topic, offset, event, is_whole });
             }
         }

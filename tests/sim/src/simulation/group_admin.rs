@@ -31,7 +31,8 @@ impl Simulation {
                 let failing: Vec<_> = replica.state().failing(group).take(EVENTS_MAX).collect();
                 if self.admin.n_requests().is_multiple_of(3) {
                     let Some(event) = failing.first() else { return };
-                    let (place, attempts) = ((event.topic, event.offset), event.attempts);
+                    let place = (event.topic, event.offset);
+                    let attempts = event.attempts;
                     return self.force_dead_letter(group, place, attempts);
                 }
                 let events = failing.iter().map(|event| (event.topic, event.offset)).collect();

@@ -26,9 +26,11 @@ impl Simulation {
     /// Whether a process has a handler for an event. It must not get an event of a declared type that
     /// it neither handles nor ignores on purpose.
     pub(crate) fn has_handler(&mut self, at: usize, group: GroupId, delivery: &Delivery) -> bool {
-        let (version, event_type) = (self.version(at), EventType::of(delivery.event.kind()));
+        let version = self.version(at);
+        let event_type = EventType::of(delivery.event.kind());
         if !version.may_get(event_type) && !self.forgetting.contains(&group) {
-            let (node, Delivery { topic, offset, .. }) = (self.id(at), delivery);
+            let node = self.id(at);
+            let Delivery { topic, offset, .. } = delivery;
             self.fail(format!(
                 "I33: {node} skips {topic}/{offset} of {group}, which is {event_type:?}"
             ));
@@ -84,7 +86,8 @@ impl Simulation {
 
     /// How a handler ends and how long it takes, if its key or an outage decides that.
     pub(crate) fn troubled_ending(&mut self, delivery: &Delivery) -> Option<(HandlerEnding, u64)> {
-        let (workload, takes_us) = (&self.plan.workload, self.rng.below(10 * MS));
+        let workload = &self.plan.workload;
+        let takes_us = self.rng.below(10 * MS);
         let behaviour = workload.behaviour(payload::decode(delivery.event.payload()).key);
         let is_down = workload.outage_us.contains(&self.now_us)
             && EventType::of(delivery.event.kind()) == EventType::Charged;

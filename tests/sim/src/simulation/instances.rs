@@ -81,8 +81,8 @@ impl Simulation {
                 self.stats.instances += 1;
                 self.stats.reused_ids += u64::from(!self.instances.ids.insert(id));
                 let machine = self.node_mut(at);
-                (machine.id, machine.admission) =
-                    (id, Some(Admission { id, incarnation, verifier }));
+                machine.id = id;
+                machine.admission = Some(Admission { id, incarnation, verifier });
                 self.start_process(at);
             } else {
                 let command =
@@ -101,7 +101,8 @@ impl Simulation {
     /// A node has not admitted a running instance. If the node cannot be behind, the instance exits, and its
     /// machine starts another.
     pub(crate) fn refuse(&mut self, node: usize, at: usize) {
-        let (now, leads) = (self.now(node), self.node(node).leads());
+        let now = self.now(node);
+        let leads = self.node(node).leads();
         let is_final = self.node(node).replica().is_some_and(|replica| {
             leads
                 && replica.has_leader_lease(now)
@@ -229,8 +230,9 @@ impl Simulation {
         for at in self.instance_machines() {
             self.node_mut(at).is_gone = true;
             let name = broadcast_service().owned_by(self.id(at)).expect("the name is short");
-            let (topics, start, types) =
-                (vec![topic_name(0)], GroupStart::Now, DeclaredTypes::default());
+            let topics = vec![topic_name(0)];
+            let start = GroupStart::Now;
+            let types = DeclaredTypes::default();
             let command = Command::CreateGroup { name, topics, start, types };
             self.send_input(at, Input::Command { command, reply: Caller::Nobody });
             self.run_process(at);

@@ -168,7 +168,8 @@ impl Simulation {
         }
         self.stats.cuts += 1;
         let cut = self.net.cut(shape);
-        let (on, off) = (for_us / 2 + self.rng.below(for_us), self.rng.below(for_us));
+        let on = for_us / 2 + self.rng.below(for_us);
+        let off = self.rng.below(for_us);
         self.after(on, SimEvent::EndCut(cut));
         self.after(on + off, SimEvent::Flap { shape, for_us, left: left - 1 });
     }

@@ -116,7 +116,8 @@ impl Simulation {
         self.check_permitted(records.topic);
         let contents = records.events().flatten().map(|event| payload::decode(event.payload()));
         let events: Vec<u64> = contents.map(|content| content.event).collect();
-        let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
+        let topic = accepted.offset_range.topic.get();
+        let first = accepted.offset_range.first.get();
         let position = (accepted.index.get(), accepted.at, accepted.n_skipped_bytes);
         let hash = u64::from(records.stored().header_crc) << 32 ^ first ^ u64::from(topic);
         self.trace.note(hash);
@@ -164,7 +165,8 @@ impl Simulation {
             }
         }
         for run in new.chunk_by(|offset, next| offset + 1 == *next) {
-            let (first, n_events) = (run.first().copied().unwrap_or_default(), run.len() as u64);
+            let first = run.first().copied().unwrap_or_default();
+            let n_events = run.len() as u64;
             self.record(HistoryEvent::Settled { group, topic, first, n_events, is_dead });
         }
     }

@@ -104,7 +104,7 @@ impl Simulation {
         if let Some(private) = self.tries_private_topic(at) {
             self.publish(at, private, 1);
         }
-        if 0 < self.plan.chosen_ids_percent && self.rng.percent(self.plan.chosen_ids_percent) {
+        if self.plan.chosen_ids_percent > 0 && self.rng.percent(self.plan.chosen_ids_percent) {
             self.publish_with_ids(at, topic);
         }
         // Sometimes another call follows at once and joins the batch.
@@ -160,7 +160,8 @@ impl Simulation {
         let call = self.calls.start(at);
         let running = self.running_mut(at)?;
         running.n_calls += 1;
-        let (publisher, place) = (running.publisher, Some(running.n_calls));
+        let publisher = running.publisher;
+        let place = Some(running.n_calls);
         let pushed = running.batches.of(topic).push_all(&events_new, &[], permit, now);
         running.open_calls.push(OpenCall { cell: pushed.cell, call, idx: pushed.idx });
         if pushed.must_kick {

@@ -81,7 +81,8 @@ impl Simulation {
 
     /// Checks events that a node has appended to a topic.
     pub(crate) fn check_appended(&mut self, accepted: &Accepted, events: &[u64]) {
-        let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
+        let topic = accepted.offset_range.topic.get();
+        let first = accepted.offset_range.first.get();
         for (&event, offset) in events.iter().zip(first..) {
             let place = (topic, offset);
             if let Some((at_ms, _)) = self.scheduled.waiting.remove(&event) {

@@ -142,7 +142,8 @@ impl Simulation {
 
     /// A replica has appended events to a topic.
     pub(crate) fn events_appended(&mut self, accepted: &Accepted, records: &Records) {
-        let (topic, first) = (accepted.offset_range.topic.get(), accepted.offset_range.first.get());
+        let topic = accepted.offset_range.topic.get();
+        let first = accepted.offset_range.first.get();
         let end = self.scheduling.ends.entry(topic).or_default();
         if first < *end {
             return;
@@ -181,7 +182,8 @@ impl Simulation {
         if self.scheduling.poison_events.remove(&(group, place)) {
             self.disturb();
         }
-        let (from_us, now_us) = (self.quiet_from_us(), self.now_us);
+        let from_us = self.quiet_from_us();
+        let now_us = self.now_us;
         let n_tracked = self.plan.workload.tracked_events / 4;
         for model in
             self.scheduling.groups.values_mut().filter(|it| n_tracked <= it.unsettled.len())
@@ -198,7 +200,7 @@ impl Simulation {
         let (n_failed, n_uncounted) =
             self.scheduling.failures.get(&(group, place)).copied().unwrap_or_default();
         let is_exhausted =
-            self.plan.attempts_max <= n_failed - n_uncounted && event.has_known_breaker();
+            n_failed - n_uncounted >= self.plan.attempts_max && event.has_known_breaker();
         let (Some(from_us), Some(first), true) = (from_us, event.failures.first(), is_exhausted)
         else {
             return;
@@ -222,7 +224,8 @@ impl Simulation {
             n_bytes: delivery.event.payload().len(),
             started_us: self.now_us,
         };
-        let (group, is_quiet) = (key.0.get(), self.quiet_from_us().is_some());
+        let group = key.0.get();
+        let is_quiet = self.quiet_from_us().is_some();
         let Self { scheduling, plan, stats, nodes, .. } = self;
         let model = scheduling.groups.entry(group).or_default();
         let handlers = ((place.0, EventType::of(delivery.event.kind())), attempt.worker.0);
@@ -264,7 +267,8 @@ impl Simulation {
                 Ending::Error { after_us: Some(after.as_micros() as u64) }
             }
         };
-        let (worker, now_us) = ((self.id(at).get(), key.1.get()), self.now_us);
+        let worker = (self.id(at).get(), key.1.get());
+        let now_us = self.now_us;
         let place = (delivery.topic.get(), delivery.offset.get());
         let model = self.scheduling.groups.entry(key.0.get()).or_default();
         model.end(worker, (place, delivery.attempt), ending, now_us);
@@ -306,7 +310,7 @@ impl Simulation {
         };
         // The leader may put a failure down to its member, unless it is the first one and its member is healthy.
         let may_be_excused = |it: &Failure| {
-            1 < attempt
+            attempt > 1
                 || self.plan.attempts_max == 1
                 || may_be_suspect(model, (event, it.node), from_us, it.at_us)
         };

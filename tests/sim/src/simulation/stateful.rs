@@ -104,7 +104,8 @@ impl Simulation {
 
     /// The row that a handler leaves.
     fn next_row(&mut self, delivery: &Delivery) -> Row {
-        let (mut row, content) = (row_of(delivery), payload::decode(delivery.event.payload()));
+        let mut row = row_of(delivery);
+        let content = payload::decode(delivery.event.payload());
         if let Some(fired) = fired_timer(delivery) {
             if fired.name == RowTimer::EXPIRY {
                 return Row::default();
@@ -114,7 +115,8 @@ impl Simulation {
         if self.rng.percent(85) {
             let (count, chain): (u64, u64) = serde_json::from_slice(&row.state).unwrap_or_default();
             let chain = row_hash([chain, content.event].map(u64::to_le_bytes).as_flattened());
-            (row.version, row.state) = (1, encode_state(count + 1, chain));
+            row.version = 1;
+            row.state = encode_state(count + 1, chain);
         }
         let name = self.rng.pick(&["a", "a", "b", "c", RowTimer::EXPIRY]).unwrap_or_default();
         match self.rng.below(100) {
@@ -236,7 +238,7 @@ impl Simulation {
     pub(crate) fn check_timers(&mut self, from_us: u64) {
         let Some((timer, due_ms)) = self.stateful.model.next_timer() else { return };
         let late_ms = self.wall_ms().saturating_sub(due_ms.max(WALL_MS + from_us / MS));
-        if LATE_MS_MAX < late_ms {
+        if late_ms > LATE_MS_MAX {
             self.fail(format!("I25: timer {timer} has not fired, {late_ms} ms after its time"));
         }
     }

@@ -80,7 +80,9 @@ impl Simulation {
 
     fn ignore(&mut self, at: usize, key: WorkerKey, delivery: &Delivery) {
         self.stats.ignored += 1;
-        let (group, topic, offset) = (key.0.get(), delivery.topic.get(), delivery.offset.get());
+        let group = key.0.get();
+        let topic = delivery.topic.get();
+        let offset = delivery.offset.get();
         self.record(HistoryEvent::Ignored { group, topic, offset });
         self.attempt_ended(at, key, delivery, &DeliveryResult::Ignored);
         self.finish_event(at, key, DeliveryResult::Ignored);
@@ -115,7 +117,9 @@ impl Simulation {
 
     /// Calls a handler with this event. A batch handler also gets the next events of its type.
     fn start_call(&mut self, at: usize, key: WorkerKey, first: Delivery) {
-        let (mut endings, mut takes_us, mut next) = (Vec::new(), 0, Some(first));
+        let mut endings = Vec::new();
+        let mut takes_us = 0;
+        let mut next = Some(first);
         while let Some(delivery) = next {
             self.record_start(at, key, &delivery);
             let (ending, ends_us) = self.handler_ending(at, key.0, &delivery);
@@ -190,7 +194,7 @@ impl Simulation {
         if self.is_calm {
             return (HandlerEnding::Returns(self.succeed(at, group, delivery)), takes);
         }
-        if 0 < handlers.kill && delivery.offset.get() % OFFSETS_PER_KILLER == 3 {
+        if handlers.kill > 0 && delivery.offset.get() % OFFSETS_PER_KILLER == 3 {
             return (HandlerEnding::EndsProcess, takes);
         }
         if let Some(ending) =
@@ -262,8 +266,10 @@ impl Simulation {
         topic: u32,
         later_ms: Option<u64>,
     ) -> (u64, bytes::Bytes) {
-        let (event, key) = (self.calls.event(), self.rng.below(self.plan.n_keys));
-        let (id, key_text) = (format!("event-{event}"), key_text(key));
+        let event = self.calls.event();
+        let key = self.rng.below(self.plan.n_keys);
+        let id = format!("event-{event}");
+        let key_text = key_text(key);
         let n_filler_max = if event.is_multiple_of(4) { 1_000 } else { 100 };
         let content = payload::encode(event, key, self.rng.below(n_filler_max) as usize);
         let mut builder = RecordsBuilder::with_capacity(0);
@@ -287,7 +293,8 @@ impl Simulation {
     /// Records an event with its key, for which the history gets no result.
     pub(crate) fn record_unanswered(&mut self, event: (u64, u64), topic: u32) {
         self.n_emitted += 1;
-        let (publisher, op) = (EMITTERS + self.n_emitted, self.calls.emitting());
+        let publisher = EMITTERS + self.n_emitted;
+        let op = self.calls.emitting();
         self.record(HistoryEvent::Publish {
             op,
             publisher,
@@ -316,7 +323,8 @@ impl Simulation {
             return self.process_crashed(at, key.0, culprit);
         }
         let has_crashed = endings.iter().any(|(_, it)| matches!(it, HandlerEnding::Crashes));
-        let (mut results, mut failed_keys) = (Vec::new(), Vec::new());
+        let mut results = Vec::new();
+        let mut failed_keys = Vec::new();
         for (delivery, ending) in endings {
             let result = match ending {
                 _ if failed_keys.contains(&delivery.event.key_hash) => DeliveryResult::NotStarted,
@@ -341,7 +349,9 @@ impl Simulation {
         key: WorkerKey,
         (delivery, topic): (&Delivery, TopicId),
     ) {
-        let (after, class, message) = (Duration::from_secs(1), FailureClass::Error, String::new());
+        let after = Duration::from_secs(1);
+        let class = FailureClass::Error;
+        let message = String::new();
         self.record_end(at, key, delivery, &DeliveryResult::Retry { after, class, message });
         if self.plan.has_state(key.0) {
             // The earlier successes of its run have given their change to this outcome.
@@ -371,8 +381,9 @@ impl Simulation {
         }
         let n_crashes = self.crashes.entry(place).or_default();
         *n_crashes += 1;
-        let (n_crashes, n_max) = (*n_crashes, EVENT_CRASHES_MAX * self.nodes.len() as u32);
-        if n_max < n_crashes {
+        let n_crashes = *n_crashes;
+        let n_max = EVENT_CRASHES_MAX * self.nodes.len() as u32;
+        if n_crashes > n_max {
             let event = payload::decode(culprit.event.payload()).event;
             self.fail(format!("event {event} of {group} has killed {n_crashes} processes"));
         }
@@ -414,8 +425,11 @@ impl Simulation {
     /// Crashes a worker. Its running events fail with these results, the other events are returned,
     /// and the worker restarts.
     fn worker_crashed(&mut self, at: usize, key: WorkerKey, results: Vec<DeliveryResult>) {
-        let (now, mut results) = (self.mono(at), results.into_iter());
-        let (group, node, worker) = (key.0.get(), self.id(at).get(), worker_name(at, key));
+        let now = self.mono(at);
+        let mut results = results.into_iter();
+        let group = key.0.get();
+        let node = self.id(at).get();
+        let worker = worker_name(at, key);
         self.record(HistoryEvent::WorkerGone { group, node, worker });
         let Some(worker) = self.worker(at, key) else { return };
         worker.run += 1;

@@ -121,9 +121,10 @@ impl<'de> Deserializer<'de> for Guide<'de> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         // Only `serde_json` can fill its own types, such as `RawValue`.
-        match name.starts_with('$') {
-            true => self.value.deserialize_newtype_struct(name, visitor),
-            false => visitor.visit_newtype_struct(self),
+        if name.starts_with('$') {
+            self.value.deserialize_newtype_struct(name, visitor)
+        } else {
+            visitor.visit_newtype_struct(self)
         }
     }
 

@@ -11,7 +11,8 @@ fn references_move_to_the_components_and_lose_no_neighbours() {
         "properties": {"next": {"$ref": "#"}, "payment": {"$ref": "#/$defs/A:card", "properties": tag}},
         "$defs": {"A:card": {"prefixItems": [{"type": "string"}], "items": false}},
     });
-    let (role, owner) = (SchemaRole::Publisher, "shop".to_owned());
+    let role = SchemaRole::Publisher;
+    let owner = "shop".to_owned();
     let schemas =
         vec![SchemaInfo { role, owner, is_newest: true, is_enforced: true, key: None, schema }];
     let consumers = vec!["billing".to_owned()];

@@ -27,8 +27,8 @@ impl<T: JsonSchema + Serialize + DeserializeOwned + Debug> Version for T {}
 fn answer<Reader: Version, Writer: Version>(values: &[Writer]) -> Answer {
     let is_decoded =
         |value| serde_json::from_str::<Reader>(&serde_json::to_string(value).unwrap()).is_ok();
-    let (compatibility, are_decoded) =
-        (can_read(&schema::<Reader>(), &schema::<Writer>()), values.iter().all(is_decoded));
+    let compatibility = can_read(&schema::<Reader>(), &schema::<Writer>());
+    let are_decoded = values.iter().all(is_decoded);
     let answer = match compatibility {
         Compatibility::Compatible => Yes,
         Compatibility::Breaking(_) => No,
@@ -62,7 +62,8 @@ fn tagged_variant_added() {
         #[serde(tag = "t")] enum Old { A { n: u8 }, B(Inner) }
         #[serde(tag = "t")] enum New { A { n: u8 }, B(Inner), C { s: String } }
     }
-    let (old, new) = ([Old::A { n: 1 }, Old::B(Inner { n: 1 })], [New::C { s: String::new() }]);
+    let old = [Old::A { n: 1 }, Old::B(Inner { n: 1 })];
+    let new = [New::C { s: String::new() }];
     assert_eq!(answers(&old, &new), [Yes, No]);
 }
 
@@ -240,7 +241,9 @@ fn a_new_version_must_decode_the_events_that_the_old_version_decoded() {
         enum Renamed { A, Bee, #[serde(other)] Other }
         enum Closed { A, B, Other }
     }
-    let (plain, aliased, open) = (schema::<Plain>(), schema::<Aliased>(), schema::<Open>());
+    let plain = schema::<Plain>();
+    let aliased = schema::<Aliased>();
+    let open = schema::<Open>();
     for (new, old, expected) in [
         (&schema::<Defaulted>(), &plain, "compatible"),
         (&aliased, &plain, "compatible"),
@@ -283,10 +286,11 @@ fn keys_of_a_map_change_their_sign() {
 #[test]
 fn keys_of_a_map_are_narrowed() {
     types! { struct Keyed<K: Ord> { m: BTreeMap<K, u8> } }
-    let (old, new) = (Keyed { m: [(u64::MAX, 1)].into() }, Keyed { m: [(1_u8, 1)].into() });
+    let old = Keyed { m: [(u64::MAX, 1)].into() };
+    let new = Keyed { m: [(1_u8, 1)].into() };
     assert_eq!(answers(&[old], &[new])[0], Unknown);
-    let (old, new) =
-        (Keyed { m: [("a".to_owned(), 1)].into() }, Keyed { m: [(Uuid::nil(), 1)].into() });
+    let old = Keyed { m: [("a".to_owned(), 1)].into() };
+    let new = Keyed { m: [(Uuid::nil(), 1)].into() };
     assert_eq!(answers(&[old], &[new])[0], Unknown);
 }
 

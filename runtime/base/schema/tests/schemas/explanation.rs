@@ -22,8 +22,8 @@ fn a_wrong_field_is_named_beside_many_recursive_values() {
 fn a_wrong_field_is_named_in_a_large_event_of_a_large_schema() {
     let fields =
         |value: Value| (0..1_000).map(|n| (format!("f{n}"), value.clone())).collect::<Map<_, _>>();
-    let (schema, mut payload) =
-        (json!({"properties": fields(json!({"type": "integer"}))}), fields(json!(1)));
+    let schema = json!({"properties": fields(json!({"type": "integer"}))});
+    let mut payload = fields(json!(1));
     payload["f700"] = json!("yes");
     assert_eq!(pointers(&schema, &payload.into()), ["#/data/f700"]);
 }

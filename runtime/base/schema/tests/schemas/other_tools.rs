@@ -134,8 +134,8 @@ fn only_a_consumer_is_warned_of_forbidding_unknown_fields() {
 
 /// A model with this field, as pydantic writes it. `Node` is a tree.
 fn model_with(field: &Value) -> Value {
-    let (id, kids) =
-        (json!({"type": "string"}), json!({"type": "array", "items": {"$ref": "#/$defs/Node"}}));
+    let id = json!({"type": "string"});
+    let kids = json!({"type": "array", "items": {"$ref": "#/$defs/Node"}});
     json!({
         "type": "object", "properties": {"id": id, "field": field},
         "$defs": {"Node": {"type": "object", "properties": {"id": id, "kids": kids}}},
@@ -156,7 +156,8 @@ fn an_added_field_is_judged_beside_any_unchanged_field() {
         json!({"$ref": "#/properties/id"}),
         json!({"type": "string", "pattern": "^(?=a)a+$"}),
     ] {
-        let (old, mut new) = (model_with(&field), model_with(&field));
+        let old = model_with(&field);
+        let mut new = model_with(&field);
         new["properties"]["note"] = optional(json!({"type": "string"}));
         assert_eq!([verdict(&new, &old), verdict(&old, &new)], ["compatible"; 2], "{field}");
         new["required"] = json!(["note"]);

@@ -40,7 +40,8 @@ fn rules(schemas: &[(&str, Value)], groups: &[(&str, &[&str])]) -> TopicRules {
 }
 
 fn check(rules: &TopicRules, (kind, key): (&str, &str), payload: &str) -> CheckedEvents {
-    let (key, payload) = (key.as_bytes(), payload.as_bytes());
+    let key = key.as_bytes();
+    let payload = payload.as_bytes();
     let event = NewEvent { id: "1", kind, key, time_ms: 0, headers: b"", payload };
     check_all(rules, &[event], || Duration::ZERO).0
 }
@@ -78,7 +79,8 @@ fn booked(payload: &str) -> NewEvent<'_> {
 #[test]
 fn a_costly_event_is_refused_after_a_second_and_its_neighbours_are_accepted() {
     let rules = rules(&[("shop", json!({"items": {"minimum": 0}}))], &[]);
-    let (long, began) = (json!(vec![1; 200_000]).to_string(), slow_clock());
+    let long = json!(vec![1; 200_000]).to_string();
+    let began = slow_clock();
     let (checked, _) = check_all(&rules, &["[1]", &long, "[1]"].map(booked), slow_clock);
     let [(1, refusal)] = &*checked.refused else { panic!("{checked:?}") };
     assert!(refusal.to_string().contains("cannot be checked within 1s"), "{refusal}");
@@ -97,7 +99,7 @@ fn only_small_work_is_brief_and_many_events_are_checked_in_slices() {
     let mut events = vec![booked("[1]"); 9_000];
     events.push(booked("[-1]"));
     let (checked, n_slices) = check_all(&rules, &events, slow_clock);
-    assert!(10 < n_slices && matches!(*checked.refused, [(9_000, _)]), "{n_slices}, {checked:?}");
+    assert!(n_slices > 10 && matches!(*checked.refused, [(9_000, _)]), "{n_slices}, {checked:?}");
 }
 
 #[test]
@@ -118,7 +120,8 @@ fn accepted(rules: &TopicRules) -> [bool; 3] {
 
 #[test]
 fn any_version_of_a_publisher_may_accept_and_consumers_change_nothing() {
-    let (number, string) = (json!({"type": "number"}), json!({"type": "string"}));
+    let number = json!({"type": "number"});
+    let string = json!({"type": "string"});
     let schemas =
         [("lax", json!(true)), ("strict", json!(false)), ("shop", number), ("shop", string)];
     assert_eq!(
@@ -130,7 +133,8 @@ fn any_version_of_a_publisher_may_accept_and_consumers_change_nothing() {
 #[test]
 fn consumers_refuse_only_events_that_no_group_could_decode() {
     let schemas = [("a", json!({"type": "number"})), ("b", json!({"type": "string"}))];
-    let (a, b): ((_, &[_]), (_, &[_])) = (("a", &[BOOKED]), ("b.n1", &[BOOKED]));
+    let a: (_, &[_]) = ("a", &[BOOKED]);
+    let b: (_, &[_]) = ("b.n1", &[BOOKED]);
     assert_eq!(accepted(&rules(&schemas, &[a, b])), [true, true, false]);
     assert_eq!(accepted(&rules(&schemas, &[a, ("c", &["other.v1"])])), [true, false, false]);
     assert_eq!(accepted(&rules(&schemas, &[a, ("no-schema", &[BOOKED])])), [true; 3]);
@@ -165,8 +169,8 @@ fn a_missing_key_is_taken_from_its_field_and_a_contradicting_key_is_refused() {
     ] {
         assert_eq!(of(json!({}), key, id), expected, "{key} {id}");
     }
-    let (usual, other) =
-        ("7d444840-9dc0-11d1-b245-5ffdce74fad2", "7D4448409DC011D1B2455FFDCE74FAD2");
+    let usual = "7d444840-9dc0-11d1-b245-5ffdce74fad2";
+    let other = "7D4448409DC011D1B2455FFDCE74FAD2";
     for key in ["", other] {
         assert_eq!(of(json!({"format": "uuid"}), key, &format!("\"{other}\"")), usual);
     }
@@ -207,7 +211,8 @@ fn owners_agree_on_a_uuid_that_one_of_them_reads_as_text() {
 fn a_key_is_found_under_an_alias() {
     types! { struct Order { #[serde(alias = "order_id")] id: String } }
     let schema = serde_json::from_str(&schema_of::<Order>(|order| order.id.clone())).unwrap();
-    let (rules, payload) = (rules(&[("shop", schema)], &[]), r#"{"order_id":"a"}"#);
+    let rules = rules(&[("shop", schema)], &[]);
+    let payload = r#"{"order_id":"a"}"#;
     assert_eq!(check(&rules, (BOOKED, ""), payload).keys, [(0, "a".to_owned())]);
     assert!(check(&rules, (BOOKED, "b"), payload).refused[0].1.is_about_key());
 }

@@ -343,7 +343,9 @@ mod tests {
     /// Checkpoints store refusals by variant number, so no number may be reused.
     #[test]
     fn variant_numbers_are_stable() {
-        let (sequence, topic, group) = (Sequence::new(1), TopicId::new(2), GroupId::new(3));
+        let sequence = Sequence::new(1);
+        let topic = TopicId::new(2);
+        let group = GroupId::new(3);
         let in_order = [
             Refused::SequenceGap { sequence, expected: sequence },
             Refused::ResultExpired { sequence },

@@ -235,7 +235,8 @@ impl Acks {
         let mut reader = ByteReader::new("acks section", section);
         let group = GroupId::new(reader.u32()?);
         let topic = TopicId::new(reader.u32()?);
-        let (n_ranges, n_failures) = (reader.u32()?, reader.u32()?);
+        let n_ranges = reader.u32()?;
+        let n_failures = reader.u32()?;
         let are_gaps = read_flag(&mut reader)?;
         let mut ranges = Vec::new();
         for _ in 0..n_ranges {
@@ -335,7 +336,7 @@ mod tests {
             [(0, NextAttempt::NOW), (8, NextAttempt::At(8)), (u64::MAX, NextAttempt::Paused)];
         for (number, next) in (1..).zip(given_up).chain(others) {
             assert_eq!((u64::from(next), NextAttempt::from(number)), (number, next));
-            assert_eq!(next.is_waiting(), 8 <= number);
+            assert_eq!(next.is_waiting(), number >= 8);
         }
         for at_ms in 1..8 {
             assert_eq!(NextAttempt::from(u64::from(NextAttempt::At(at_ms))), NextAttempt::NOW);

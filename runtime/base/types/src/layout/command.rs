@@ -541,7 +541,9 @@ mod tests {
         let purge = Command::Purge { index: LogIndex::new(9) };
         assert_eq!(purge.clone().encode(), b"\0\0\0\0\x06\0\0\0\x09\0\0\0\0\0\0\0");
         assert_eq!(Command::parse(&purge.clone().encode()), Ok(purge));
-        let (group, topic, read_at) = (GroupId::new(2), TopicId::new(3), LogIndex::new(4));
+        let group = GroupId::new(2);
+        let topic = TopicId::new(3);
+        let read_at = LogIndex::new(4);
         let discard = Command::DiscardDeadLetters { group, read_at, dead_letters: Vec::new() };
         let golden = b"\0\0\0\0\x09\0\0\0\x02\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(discard.encode(), golden);

@@ -73,7 +73,8 @@ impl Checksum {
     }
 
     fn of_data(self, position: (LogIndex, Term), data: &[u8]) -> Option<Self> {
-        let (header, sections) = (data.get(..CHECKSUM_AT)?, data.get(ENTRY_HEADER_BYTES..)?);
+        let header = data.get(..CHECKSUM_AT)?;
+        let sections = data.get(ENTRY_HEADER_BYTES..)?;
         Some(Self(xxh3_64_with_seed(sections, self.next(position, header).0)))
     }
 }
@@ -192,7 +193,8 @@ impl EntryData {
         reader.u8()?;
         let n_sections = reader.u16()?;
         let leader = NodeId::new(reader.u32()?);
-        let (ts_ms, stored_ms) = (reader.u64()?, reader.u64()?);
+        let ts_ms = reader.u64()?;
+        let stored_ms = reader.u64()?;
         // Only the replica knows the previous entry, so it checks the checksum.
         reader.u64()?;
         let mut sections = Vec::with_capacity(usize::from(n_sections).min(64));

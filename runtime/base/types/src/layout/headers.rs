@@ -83,7 +83,8 @@ impl<'a> ReplyAddress<'a> {
     /// # Panics
     /// If the group or the caller is too long to be a name.
     pub fn before(&self, headers: &[u8]) -> Vec<u8> {
-        let (group, caller) = (self.group, self.caller.unwrap_or_default());
+        let group = self.group;
+        let caller = self.caller.unwrap_or_default();
         let lengths =
             [group, caller].map(|name| u8::try_from(name.len()).expect("a name is short"));
         [&REPLY_ADDRESS_MARK, &lengths, group.as_bytes(), caller.as_bytes(), headers].concat()
@@ -95,7 +96,8 @@ impl<'a> ReplyAddress<'a> {
             headers.strip_prefix(&REPLY_ADDRESS_MARK)?.split_first_chunk()?;
         let (group, rest) = rest.split_at_checked(n_group.into())?;
         let (caller, rest) = rest.split_at_checked(n_caller.into())?;
-        let (group, caller) = (str::from_utf8(group).ok()?, str::from_utf8(caller).ok()?);
+        let group = str::from_utf8(group).ok()?;
+        let caller = str::from_utf8(caller).ok()?;
         Some((Self { group, caller: (!caller.is_empty()).then_some(caller) }, rest))
     }
 }
@@ -353,7 +355,7 @@ mod tests {
     fn a_header_of_any_length_can_be_put() {
         let mut bytes = Vec::new();
         put(&mut bytes, "a", &"ü".repeat(40_000));
-        assert!(HEADERS_BYTES_MAX < bytes.len());
+        assert!(bytes.len() > HEADERS_BYTES_MAX);
         assert!(parse(&bytes).is_ok());
     }
 }

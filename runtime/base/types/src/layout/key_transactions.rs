@@ -129,7 +129,8 @@ impl KeyTransaction {
         let write = match reader.u8()? {
             0 => None,
             1 => {
-                let (old_bytes, old_timers) = (reader.u32()?, read_timers(reader.u8()?, reader)?);
+                let old_bytes = reader.u32()?;
+                let old_timers = read_timers(reader.u8()?, reader)?;
                 Some(RowWrite { old_bytes, old_timers, row: reader.length_prefixed()? })
             }
             _ => return Err(reader.malformed("flag is neither 0 nor 1")),
@@ -154,9 +155,10 @@ impl KeyTransactions {
     /// Parses a section. New rows and emitted records are not checked.
     pub fn parse(section: Bytes) -> Result<Self, Malformed> {
         let mut reader = ByteReader::new("section of key transactions", section);
-        let (group, epoch) = (GroupId::new(reader.u32()?), GroupEpoch::new(reader.u32()?));
+        let group = GroupId::new(reader.u32()?);
+        let epoch = GroupEpoch::new(reader.u32()?);
         let mut transactions = Vec::new();
-        while 0 < reader.n_left() {
+        while reader.n_left() > 0 {
             transactions.push(KeyTransaction::read(&mut reader)?);
         }
         Ok(Self { group, epoch, transactions })
@@ -182,7 +184,8 @@ mod tests {
             \x01\x05\0\0\0\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\x01t\
             \x03\0\0\0row\x01\0\x02\0\0\0xy";
         assert_eq!(KEY_TRANSACTIONS_HEADER_BYTES + transaction.encoded_bytes(), golden.len());
-        let (group, epoch) = (GroupId::new(1), GroupEpoch::new(2));
+        let group = GroupId::new(1);
+        let epoch = GroupEpoch::new(2);
         let section = KeyTransactions { group, epoch, transactions: vec![transaction] };
         assert_eq!(section.encode(), &golden[..]);
         assert_eq!(KeyTransactions::parse(Bytes::from_static(golden)), Ok(section));

@@ -74,8 +74,8 @@ fn acks() -> impl Strategy<Value = Acks> {
         failed_attempt.prop_map(|(offset, epoch, class, is_counted, next, message)| {
             FailedAttempt { offset, epoch, class, is_counted, next, message }
         });
-    let (ranges, failed_attempts) =
-        (prop::collection::vec(range, 0..9), prop::collection::vec(failed_attempt, 0..9));
+    let ranges = prop::collection::vec(range, 0..9);
+    let failed_attempts = prop::collection::vec(failed_attempt, 0..9);
     (group(), topic(), ranges, failed_attempts).prop_map(
         |(group, topic, ranges, failed_attempts)| Acks {
             group,
@@ -238,7 +238,8 @@ fn dead_letter_changes() -> impl Strategy<Value = Command> {
         let rest = (any::<u64>(), index(), prop::option::of(content()));
         (dead_letter(), rest).prop_map(|(dead_letter, (dead_at_ms, added_at, original))| {
             let DeadLetter { topic, offset, reason, message, attempts, records, .. } = dead_letter;
-            let (records, original) = (records.into(), original.map(Bytes::from));
+            let records = records.into();
+            let original = original.map(Bytes::from);
             DeadLetterRow {
                 topic,
                 offset,
@@ -291,19 +292,22 @@ fn command() -> impl Strategy<Value = Command> {
         declarations().boxed(),
         member()
             .prop_map(|(group, node, start)| {
-                let (node, incarnation) = (NodeId::new(node), Incarnation::new(start));
+                let node = NodeId::new(node);
+                let incarnation = Incarnation::new(start);
                 Command::JoinGroup { group, node, incarnation }
             })
             .boxed(),
         member()
             .prop_map(|(group, node, start)| {
-                let (node, incarnation) = (NodeId::new(node), Incarnation::new(start));
+                let node = NodeId::new(node);
+                let incarnation = Incarnation::new(start);
                 Command::LeaveGroup { group, node, incarnation }
             })
             .boxed(),
         (member(), any::<u32>())
             .prop_map(|((group, node, start), n_removals)| {
-                let (node, incarnation) = (NodeId::new(node), Incarnation::new(start));
+                let node = NodeId::new(node);
+                let incarnation = Incarnation::new(start);
                 Command::RejoinGroup { group, node, incarnation, n_removals }
             })
             .boxed(),
@@ -576,7 +580,10 @@ proptest! {
     ) {
         let mut builder = RecordsBuilder::with_capacity(0);
         for payload in &payloads {
-            let (id, kind, key, headers) = ("i", "t.v1", b"k".as_slice(), b"".as_slice());
+            let id = "i";
+let kind = "t.v1";
+let key = b"k".as_slice();
+let headers = b"".as_slice();
             builder.push(&NewEvent { id, kind, key, time_ms: 1, headers, payload });
         }
         let bytes = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));

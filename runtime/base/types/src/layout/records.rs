@@ -254,9 +254,11 @@ impl Records {
         let n_events = reader.u32()?;
         let producer = ProducerId::new(reader.array()?);
         let sequence = Sequence::new(reader.u64()?);
-        let (codec, flags) = (reader.u8()?, reader.u8()?);
+        let codec = reader.u8()?;
+        let flags = reader.u8()?;
         reader.u16()?;
-        let (crc, body) = (reader.u32()?, reader.rest());
+        let crc = reader.u32()?;
+        let body = reader.rest();
         let decompressed = match codec {
             CODEC_NONE => None,
             CODEC_LZ4 if flags & UNCOMPRESSED_FLAGS == 0 => {
@@ -358,7 +360,8 @@ impl Records {
         let mut run = RecordsBuilder::with_capacity(RECORDS_HEADER_BYTES + bytes.len());
         let events = self.uncompressed().ok().and_then(|events| events.get(bytes));
         run.bytes.put_slice(events.expect("the run is part of the section"));
-        (run.n_events, run.flags) = (n_events, self.flags);
+        run.n_events = n_events;
+        run.flags = self.flags;
         run.finish(self.topic, self.producer, self.sequence)
     }
 
@@ -444,7 +447,8 @@ impl EventHead {
     fn parse(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut fixed = bytes.get(..EVENT_FIXED_BYTES).ok_or(TOO_SHORT)?;
         let encoded_bytes = (fixed.get_u32_le() as usize).saturating_add(size_of::<u32>());
-        let (key_hash, time_ms) = (fixed.get_u64_le(), fixed.get_u64_le());
+        let key_hash = fixed.get_u64_le();
+        let time_ms = fixed.get_u64_le();
         let lengths = (fixed.get_u8(), fixed.get_u8(), fixed.get_u16_le(), fixed.get_u16_le());
         let body = bytes.get(EVENT_FIXED_BYTES..encoded_bytes).ok_or(TOO_SHORT)?;
         Self::new((key_hash, time_ms, fixed.get_u8()), lengths, body)

@@ -36,7 +36,7 @@ pub fn section(
     (topic, offset): (TopicId, Offset),
     json: &[u8],
 ) -> Result<Bytes, ReplyTooLarge> {
-    if REPLY_BYTES_MAX < json.len() {
+    if json.len() > REPLY_BYTES_MAX {
         return Err(ReplyTooLarge { n_bytes: json.len() });
     }
     let reply = NewEvent { headers: &[], payload: json, ..request.as_new() };

@@ -131,9 +131,10 @@ impl Row {
             return Ok((Self::default(), false));
         }
         let mut reader = ByteReader::new("row", bytes);
-        let (version, n_timers) = (reader.u32()?, reader.u8()?);
+        let version = reader.u32()?;
+        let n_timers = reader.u8()?;
         let timers = read_timers(n_timers & !COMPRESSED_BIT, &mut reader)?;
-        if STATE_BYTES_MAX < reader.n_left() {
+        if reader.n_left() > STATE_BYTES_MAX {
             return Err(reader.malformed("the state is too large"));
         }
         Ok((Self { version, timers, state: reader.rest() }, n_timers & COMPRESSED_BIT != 0))
@@ -181,9 +182,10 @@ impl RowTimer {
     }
 
     fn read(reader: &mut ByteReader) -> Result<Self, Malformed> {
-        let (due_ms, token) = (reader.u64()?.swap_bytes(), reader.u64()?.swap_bytes());
+        let due_ms = reader.u64()?.swap_bytes();
+        let token = reader.u64()?.swap_bytes();
         let n_bytes = usize::from(reader.u8()?);
-        if TIMER_NAME_BYTES_MAX < n_bytes {
+        if n_bytes > TIMER_NAME_BYTES_MAX {
             return Err(reader.malformed("the name of a timer is too long"));
         }
         let name = String::from_utf8(reader.bytes(n_bytes)?.to_vec());
@@ -207,7 +209,7 @@ pub(super) fn read_timers(
     reader: &mut ByteReader,
 ) -> Result<Vec<RowTimer>, Malformed> {
     let n_timers = usize::from(n_timers);
-    if KEY_TIMERS_MAX < n_timers {
+    if n_timers > KEY_TIMERS_MAX {
         return Err(reader.malformed("too many timers"));
     }
     let mut timers: Vec<RowTimer> = Vec::with_capacity(n_timers);
@@ -242,7 +244,8 @@ mod tests {
 
     #[test]
     fn index_keys_sort_by_time() {
-        let (early, late) = (timer(255).index_key(b"z"), timer(256).index_key(b"a"));
+        let early = timer(255).index_key(b"z");
+        let late = timer(256).index_key(b"a");
         assert!(early < late);
         assert_eq!(RowTimer::parse_index_key(late), Ok((timer(256), Bytes::from_static(b"a"))));
     }

@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn completion_wakes_each_future_once() {
         let cell = Arc::new(BatchCell::new());
-        let (first, last) = (Arc::new(Count::default()), Arc::new(Count::default()));
+        let first = Arc::new(Count::default());
+        let last = Arc::new(Count::default());
         let mut futures: Vec<_> = (0..9).map(|_| cell.wait()).collect();
         for future in &mut futures {
             assert!(poll(future, &first).is_pending());
@@ -170,7 +171,8 @@ mod models {
             let cell = Arc::new(BatchCell::new());
             let written = Arc::new(AtomicUsize::new(0));
             let completer = thread::spawn({
-                let (cell, written) = (Arc::clone(&cell), Arc::clone(&written));
+                let cell = Arc::clone(&cell);
+                let written = Arc::clone(&written);
                 move || {
                     written.store(1, Ordering::Relaxed);
                     cell.complete(7);

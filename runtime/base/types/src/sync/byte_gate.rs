@@ -63,7 +63,8 @@ mod tests {
         let mut ctx = Context::from_waker(Waker::noop());
         let gate = ByteGate::new(10);
         let held = gate.try_acquire(8).unwrap();
-        let (mut large, mut small) = (pin!(gate.acquire(10)), pin!(gate.acquire(1)));
+        let mut large = pin!(gate.acquire(10));
+        let mut small = pin!(gate.acquire(1));
         assert!(large.as_mut().poll(&mut ctx).is_pending());
         assert!(small.as_mut().poll(&mut ctx).is_pending());
         assert!(gate.try_acquire(1).is_none());

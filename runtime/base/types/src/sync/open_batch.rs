@@ -293,7 +293,8 @@ mod models {
             let batch = Arc::new(OpenBatch::<()>::new());
             let n_notifications = Arc::new(AtomicUsize::new(0));
             let callers = [(); 2].map(|()| {
-                let (batch, n_notifications) = (Arc::clone(&batch), Arc::clone(&n_notifications));
+                let batch = Arc::clone(&batch);
+                let n_notifications = Arc::clone(&n_notifications);
                 let permit = gate.try_acquire(100).unwrap();
                 thread::spawn(move || {
                     let pushed = batch.push(&sample(b""), permit, Duration::ZERO);

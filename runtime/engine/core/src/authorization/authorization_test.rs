@@ -106,7 +106,8 @@ fn credential() -> CredentialName {
 }
 
 fn create_group(name: &str, topic: &str, start: GroupStart) -> Command {
-    let (name, topics) = (GroupName::new(name).unwrap(), vec![TopicName::new(topic).unwrap()]);
+    let name = GroupName::new(name).unwrap();
+    let topics = vec![TopicName::new(topic).unwrap()];
     Command::CreateGroup { name, topics, start, types: DeclaredTypes::default() }
 }
 
@@ -142,7 +143,9 @@ fn propose(section: Bytes) -> Message {
 }
 
 fn report(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
-    let (offset, epoch, duration) = (Offset::ZERO, GroupEpoch::FIRST, Duration::ZERO);
+    let offset = Offset::ZERO;
+    let epoch = GroupEpoch::FIRST;
+    let duration = Duration::ZERO;
     let outcome = |result| Outcome {
         topic: ALLOWED,
         offset,
@@ -159,7 +162,9 @@ fn report(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
 }
 
 fn resume(group: GroupId, results: &[DeliveryResult]) -> ToLeader {
-    let (offset, epoch, n_events) = (Offset::ZERO, GroupEpoch::FIRST, results.len() as u32);
+    let offset = Offset::ZERO;
+    let epoch = GroupEpoch::FIRST;
+    let n_events = results.len() as u32;
     let event = |(position, result)| ResumeEvent {
         position,
         topic: ALLOWED,
@@ -208,7 +213,8 @@ fn an_instance_runs_only_its_own_commands() {
             Command::CloseInstance { instance: node, incarnation },
         ]
     };
-    let (own, siblings) = (cluster.incarnation(INSTANCE), cluster.incarnation(SIBLING));
+    let own = cluster.incarnation(INSTANCE);
+    let siblings = cluster.incarnation(SIBLING);
     assert!(of(INSTANCE, own).into_iter().all(|command| cluster.run(command).is_none()));
     let administration = [
         Command::Purge { index: LogIndex::new(1) },
@@ -284,7 +290,8 @@ fn foreign_groups_and_topics_are_refused() {
         cluster.refusal(propose(section(PRIVATE, false))),
         Some(Refused::Forbidden(_))
     ));
-    let (group, done) = (FOREIGN, [DeliveryResult::Done]);
+    let group = FOREIGN;
+    let done = [DeliveryResult::Done];
     let service_up = ToLeader::ServiceUp { group, declaration: Declaration::default() };
     for message in [
         report(group, &done),
@@ -368,9 +375,11 @@ fn malformed_sections_do_not_reach_the_log() {
     const KEY_HASH_AT: usize = 4;
     const TIME_AT: usize = 12;
     const ID_AT: usize = 28;
-    let (cluster, valid) = (Cluster::new(), section(ALLOWED, false));
+    let cluster = Cluster::new();
+    let valid = section(ALLOWED, false);
     assert_eq!(cluster.refusal(propose(forged_section(TIME_AT))), None);
-    let (cut, unknown_topic) = (valid.slice(..valid.len() - 1), section(TopicId::new(3), false));
+    let cut = valid.slice(..valid.len() - 1);
+    let unknown_topic = section(TopicId::new(3), false);
     for section in
         [cut, unknown_topic, forged_section(0), forged_section(KEY_HASH_AT), forged_section(ID_AT)]
     {
@@ -394,8 +403,10 @@ fn with_size_changed(bytes: &[u8], at: usize, change: i32) -> Bytes {
 
 #[test]
 fn a_compressed_section_that_lies_about_its_size_does_not_reach_the_log() {
-    let (cluster, text) = (Cluster::new(), noise(500).repeat(4));
-    let (mut builder, payload) = (RecordsBuilder::with_capacity(0), text.as_bytes());
+    let cluster = Cluster::new();
+    let text = noise(500).repeat(4);
+    let mut builder = RecordsBuilder::with_capacity(0);
+    let payload = text.as_bytes();
     builder.push(&NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 0, headers: b"", payload });
     let section = renumber(builder.finish_compressed(ALLOWED), PRODUCER, Sequence::new(0));
     let changed = |change| with_size_changed(&section, RECORDS_HEADER_BYTES, change);
@@ -506,7 +517,8 @@ fn schemas_are_registered_only_for_own_topics_and_under_own_names() {
 
 #[test]
 fn an_instance_may_only_declare_the_schedules_of_its_own_group() {
-    let (cluster, name) = (Cluster::new(), ScheduleName::new("billing.nightly").unwrap());
+    let cluster = Cluster::new();
+    let name = ScheduleName::new("billing.nightly").unwrap();
     let declare = |group| {
         cluster.run(ScheduleRequest::Declare { group, schedules: DeclaredSchedules::new() }.into())
     };

@@ -20,7 +20,8 @@ fn ms(time: &str) -> u64 {
 
 /// The next due times in Berlin, each as `MM-DD HH:MM+OFFSET`.
 fn times<const N: usize>(expression: &str, after: &str) -> [String; N] {
-    let (cron, mut at_ms) = (parse(expression, BERLIN).unwrap(), ms(after));
+    let cron = parse(expression, BERLIN).unwrap();
+    let mut at_ms = ms(after);
     [(); N].map(|()| {
         at_ms = cron.next_after(at_ms).unwrap();
         let text = cron.local_text(at_ms).unwrap();
@@ -37,13 +38,14 @@ fn assert_advice(expression: &str, zone: &str, advice: &str) {
 /// Without the feature `tzdb-bundle-always`, its bundled database is empty.
 #[test]
 fn jiff_1_0_2_knows_zones_without_the_files_of_the_system() {
-    assert!(400 < TimeZoneDatabase::bundled().available().count());
+    assert!(TimeZoneDatabase::bundled().available().count() > 400);
     assert_eq!(times("0 12 1 1,7 *", SPRING), ["07-01 12:00+02", "01-01 12:00+01"]);
 }
 
 #[test]
 fn croner_5_1_by_default_skips_and_doubles_a_list_of_hours_but_a_schedule_does_not() {
-    let (expression, zone) = ("30 2,14 * * *", TimeZoneDatabase::bundled().get(BERLIN).unwrap());
+    let expression = "30 2,14 * * *";
+    let zone = TimeZoneDatabase::bundled().get(BERLIN).unwrap();
     let n_by_default = |midnight: &str| {
         let start = midnight.parse::<Timestamp>().unwrap().to_zoned_datetime(zone.clone());
         let all = CronParser::new().parse(expression).unwrap().iter_after(start.clone());
@@ -85,7 +87,8 @@ fn croner_5_1_parses_30_february_so_it_is_refused_as_never_due() {
 #[test]
 fn croner_5_1_skips_a_weekly_run_in_a_gap_that_ends_at_midnight_but_a_schedule_does_not() {
     let cron = parse("30 23 * * SAT", "America/Nuuk").unwrap();
-    let (before_ms, end_ms) = (ms("2027-03-27T12:00:00Z"), ms("2027-03-28T00:00:00-01:00"));
+    let before_ms = ms("2027-03-27T12:00:00Z");
+    let end_ms = ms("2027-03-28T00:00:00-01:00");
     let of_croner =
         cron.pattern.find_next_occurrence(&cron.zoned(before_ms).unwrap(), false).unwrap();
     assert_eq!(of_croner.date(), date(2027, 4, 3));

@@ -71,7 +71,8 @@ fn replace_question_marks(fields: &mut [String; 5]) -> Option<String> {
     }
     fields.iter_mut().for_each(|field| *field = field.replace('?', "*"));
     let [.., weekday] = fields;
-    let (mut named, mut is_count) = (String::new(), false);
+    let mut named = String::new();
+    let mut is_count = false;
     for character in weekday.chars() {
         let idx =
             character.to_digit(10).and_then(|digit| digit.checked_sub(1)).filter(|_| !is_count);
@@ -118,10 +119,12 @@ fn carry_long_steps(fields: &mut [String; 5]) -> Result<Option<String>, String> 
     let [minute, hour, day, month, weekday] = fields;
     match name {
         "minute" if hour == "*" && step.is_multiple_of(60) && step <= 24 * 60 => {
-            (*minute, *hour) = ("0".to_owned(), format!("*/{}", step / 60));
+            *minute = "0".to_owned();
+            *hour = format!("*/{}", step / 60);
         }
         "hour" if day == "*" && step.is_multiple_of(24) && step <= 31 * 24 => {
-            (*hour, *day) = ("0".to_owned(), format!("*/{}", step / 24));
+            *hour = "0".to_owned();
+            *day = format!("*/{}", step / 24);
         }
         "minute" if hour == "*" && step == 90 => {
             let days = format!("{day} {month} {weekday}");
@@ -167,7 +170,7 @@ pub(super) fn advise_zone(wanted: &str, zones: &TimeZoneDatabase) -> String {
     let names = zones.available().map(|name| name.as_str().to_owned());
     let places = names.filter(|name| name.contains('/') && !name.starts_with("Etc/"));
     match places.map(|name| (similarity(&name), name)).max_by(|a, b| a.0.total_cmp(&b.0)) {
-        Some((similarity, name)) if SIMILARITY_MIN <= similarity && ABBREVIATION_BYTES_MAX < wanted.len() => format!("did you mean {name:?}?"),
+        Some((similarity, name)) if similarity >= SIMILARITY_MIN && wanted.len() > ABBREVIATION_BYTES_MAX => format!("did you mean {name:?}?"),
         _ => "use \"UTC\" or a name of the IANA database, such as \"Europe/Berlin\" or \"America/New_York\"".to_owned(),
     }
 }

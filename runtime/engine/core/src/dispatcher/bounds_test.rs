@@ -32,15 +32,17 @@ fn publish(world: &mut World, n_events: u64, n_keys: u64) {
 fn memory_that_another_group_frees_is_used() {
     const N_WORKERS: u32 = 100;
     let mut world = World::new(7, N_WORKERS);
-    (world.fail_percent, world.has_plain_acks) = (0, true);
+    world.fail_percent = 0;
+    world.has_plain_acks = true;
     world.set_pools(8_000, 100_000);
     world.lead();
-    let (fast, slow) = (world.groups[0], world.groups[1]);
+    let fast = world.groups[0];
+    let slow = world.groups[1];
     let keys: Vec<_> = (0..N_WORKERS).map(|n| format!("k-{n}")).collect();
     world.publish_keyed(world.topics[0], &keys);
     let n_in_flight = |world: &World, group| world.dispatcher.observe(group).unwrap().n_in_flight;
     let n_before = n_in_flight(&world, slow);
-    while 0 < n_in_flight(&world, fast) {
+    while n_in_flight(&world, fast) > 0 {
         (0..N_WORKERS).for_each(|worker| world.work_and_report(fast, WorkerId::new(worker)));
         world.apply_proposals(usize::MAX);
     }
@@ -107,7 +109,7 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
     let begin_ms = world.now_ms;
     world.run(|world| begin_ms + 10_000 < world.now_ms);
     let dead_letters: Vec<_> = world.dead_letters(world.groups[0]).collect();
-    assert!(50 < dead_letters.len());
+    assert!(dead_letters.len() > 50);
     assert!(dead_letters.iter().all(|dead_letter| dead_letter.reason == DeadReason::Fatal));
     let view = world.state.groups().next().unwrap();
     assert_eq!(view.subscriptions[0].lag, 0);
@@ -118,9 +120,11 @@ fn transactions_that_cannot_be_published_become_dead_letters() {
 #[test]
 fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
     let mut world = World::with_nodes(7, 1, 2);
-    (world.is_strict, world.payload_bytes) = (false, 2_000);
+    world.is_strict = false;
+    world.payload_bytes = 2_000;
     world.set_pools(200_000, 10_000);
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     for (node, event_type) in [(1, "t.v1"), (2, "old.v1")] {
         let declaration = Declaration {
             handled: Some(vec![EventFilter::of_type(event_type)].into()),
@@ -143,7 +147,7 @@ fn events_that_wait_for_a_canary_are_not_read_again_and_again() {
         world.work_and_report(group, WorkerId::new(0));
         world.transfer_all();
     }
-    assert!(10 <= world.started.len(), "the canary has handled events");
+    assert!(world.started.len() >= 10, "the canary has handled events");
 }
 
 mod slow {
@@ -173,7 +177,8 @@ mod slow {
         const N_TRACKED_MAX: u64 = 10_000;
         const PAYLOAD_BYTES: usize = 200_000;
         let mut world = World::new(7, 2);
-        (world.fail_percent, world.is_strict) = (0, false);
+        world.fail_percent = 0;
+        world.is_strict = false;
         world.set_pools(PAYLOAD_BYTES, 3 * N_TRACKED_MAX as usize);
         world.lead();
         world.poison = Some(key_hash(b"k-1", ""));
@@ -196,7 +201,7 @@ mod slow {
             let subscription =
                 world.state.groups().find(|view| view.id == group).unwrap().subscriptions[0];
             let n_others = subscription.n_acked_above + subscription.floor.get();
-            assert!(N_TRACKED_MAX / 2 < n_others, "{subscription:?}");
+            assert!(n_others > N_TRACKED_MAX / 2, "{subscription:?}");
         }
         world.finish();
         let resumed =

@@ -60,7 +60,7 @@ pub(super) struct Judgement {
 
 impl Breaker {
     const fn is_open(&self) -> bool {
-        BREAKER_EVENTS <= self.failed.len()
+        self.failed.len() >= BREAKER_EVENTS
     }
 
     fn close(&mut self, number: ResultNumber) {
@@ -199,7 +199,8 @@ mod tests {
     /// One event must never open the breaker, and the fifth different event must open it.
     #[test]
     fn opens_with_the_fifth_failing_event() {
-        let (mut breakers, [a, b]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
+        let mut breakers = CircuitBreakers::default();
+        let [a, b] = [0, 1].map(BreakerId);
         let mut last = None;
         for _ in 0..100 {
             last = Some(fail(&mut breakers, (a, 0), last));
@@ -217,7 +218,8 @@ mod tests {
     /// breaker has opened again meanwhile.
     #[test]
     fn success_lets_one_retry_count() {
-        let (mut breakers, [a, _]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
+        let mut breakers = CircuitBreakers::default();
+        let [a, _] = [0, 1].map(BreakerId);
         let first: Vec<_> = (0..9).map(|at| fail(&mut breakers, (a, at), None)).collect();
         breakers.succeeded(a);
         for (at, &first) in (0..).zip(&first) {
@@ -232,7 +234,8 @@ mod tests {
     /// Operators must be told of an outage once, and not of a breaker that closes at once.
     #[test]
     fn only_a_lasting_outage_is_reported() {
-        let (mut breakers, [a, _]) = (CircuitBreakers::default(), [0, 1].map(BreakerId));
+        let mut breakers = CircuitBreakers::default();
+        let [a, _] = [0, 1].map(BreakerId);
         (0..5).for_each(|at| _ = fail(&mut breakers, (a, at), None));
         assert_eq!(breakers.take_changes(999, 7), []);
         assert_eq!(breakers.take_changes(1_000, 7), [(a, true, "down".to_owned())]);

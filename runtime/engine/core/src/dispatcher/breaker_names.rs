@@ -51,7 +51,7 @@ impl BreakerNames {
         if let Some(id) = self.of_success(topic, event) {
             return id;
         }
-        if TYPES_MAX <= self.names.len() - self.timers.len() {
+        if self.names.len() - self.timers.len() >= TYPES_MAX {
             let id = self.add(OTHER_TYPES.to_owned());
             return *self.other_types.insert(id);
         }
@@ -73,10 +73,10 @@ impl BreakerNames {
     /// Returns the breaker of a timer's name, which it gets with its second key.
     fn note_timer(&mut self, event: &Event) -> Option<BreakerId> {
         let name = timer_name(event)?;
-        if self.timers.contains_key(&name) || TIMER_NAMES_MAX <= self.timers.len() {
+        if self.timers.contains_key(&name) || self.timers.len() >= TIMER_NAMES_MAX {
             return self.timers.get(&name).copied();
         }
-        if TIMER_NAMES_MAX <= self.timers_of_one_key.len() {
+        if self.timers_of_one_key.len() >= TIMER_NAMES_MAX {
             self.timers_of_one_key.clear();
         }
         let earlier = self.timers_of_one_key.insert(name.clone(), event.key_hash);
@@ -110,14 +110,16 @@ mod tests {
 
     fn event(kind: &str, key: &str, name: &str) -> Event {
         let timer = FiredTimer { key: key.to_owned(), name: name.to_owned(), due_ms: 0, token: 0 };
-        let (key, payload) = (key.as_bytes(), &serde_json::to_vec(&timer).unwrap());
+        let key = key.as_bytes();
+        let payload = &serde_json::to_vec(&timer).unwrap();
         let event = NewEvent { id: "e", kind, key, time_ms: 0, headers: b"", payload };
         Records::parse(single_event(TOPIC, &event)).unwrap().events().next().unwrap().unwrap()
     }
 
     #[test]
     fn one_type_has_a_breaker_in_each_topic() {
-        let (mut names, event) = (BreakerNames::default(), event("a.v1", "ann", ""));
+        let mut names = BreakerNames::default();
+        let event = event("a.v1", "ann", "");
         let id = names.of_failure(TOPIC, &event);
         assert_eq!(names.of_success(TOPIC, &event), Some(id));
         assert_eq!(names.of_success(TopicId::new(2), &event), None);

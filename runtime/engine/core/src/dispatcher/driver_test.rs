@@ -375,7 +375,7 @@ impl World {
             let has_gaps = || self.log.values().flatten().any(Block::is_gap);
             assert!(*may_wait == (*kind == SectionKind::Acks) || (!may_wait && has_gaps()));
         }
-        assert!(reads.iter().all(|read| 0 < read.max_bytes));
+        assert!(reads.iter().all(|read| read.max_bytes > 0));
         self.proposals.extend(proposals);
         self.reads.extend(reads);
         self.notices.extend(notices);
@@ -458,7 +458,8 @@ impl World {
         node: NodeId,
         call: impl FnOnce(&mut Process, Duration, &mut Vec<Output<()>>),
     ) {
-        let (now, mut out) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut out = Vec::new();
         let process = self.processes.get_mut(&node).unwrap();
         let held = if self.is_strict { process.member.running_batches() } else { Vec::new() };
         call(process, now, &mut out);
@@ -680,7 +681,8 @@ impl World {
         (batch, position): (BatchId, usize),
         d: &Delivery,
     ) {
-        let (seen, key_hash) = ((group, d.topic, d.offset), d.event.key_hash);
+        let seen = (group, d.topic, d.offset);
+        let key_hash = d.event.key_hash;
         let mut is_redriven = false;
         match self.state.event_state(group, d.topic, d.offset) {
             EventState::Waiting { attempts, next, .. } => {
@@ -1006,8 +1008,8 @@ impl World {
         let now = self.now();
         let worker_key = (node, group, worker);
         let process = &self.processes[&node];
-        let (is_suspended, may_start) =
-            (process.is_suspended, now < process.member.member_lease_end());
+        let is_suspended = process.is_suspended;
+        let may_start = now < process.member.member_lease_end();
         let Some(found) = self.workers.get_mut(&worker_key) else { return };
         if !found.is_up || is_suspended {
             return;
@@ -1079,11 +1081,12 @@ impl World {
             return DeliveryResult::Retry { after, class: FailureClass::Error, message };
         }
         if self.chance(self.fail_percent) {
-            if 4 < delivery.attempt || self.chance(20) {
+            if delivery.attempt > 4 || self.chance(20) {
                 let reason = DeadReason::Fatal;
-                return match self.chance(50) {
-                    true => DeliveryResult::DeadLetter { reason, message },
-                    false => DeliveryResult::GiveUp { reason, class: FailureClass::Error, message },
+                return if self.chance(50) {
+                    DeliveryResult::DeadLetter { reason, message }
+                } else {
+                    DeliveryResult::GiveUp { reason, class: FailureClass::Error, message }
                 };
             }
             // Sometimes the event is retried at once.
@@ -1101,7 +1104,8 @@ impl World {
     fn mail(&self, group: GroupId, delivery: &Delivery) -> Bytes {
         let seen = (group, delivery.topic, delivery.offset);
         let n_redriven = self.n_redriven.get(&seen).copied().unwrap_or_default();
-        let (topic, offset) = (delivery.topic.get(), delivery.offset);
+        let topic = delivery.topic.get();
+        let offset = delivery.offset;
         // After a seek an event is handled again, and may emit again.
         let id = format!("m-{topic}-{offset}-{n_redriven}-{}", self.n_seeks);
         let mut builder = RecordsBuilder::with_capacity(0);
@@ -1196,7 +1200,7 @@ impl World {
                 *self.n_ends.entry(seen).or_default() += 1;
             }
         }
-        if 0 < report.n_returned {
+        if report.n_returned > 0 {
             let of_batch = |out: &InFlight| (out.node, out.batch) == (node, report.batch);
             let held = self.in_flight.values().chain(self.in_doubt.values().map(|(out, _)| out));
             let last = held.filter(|out| of_batch(out)).map(|out| out.position).max();

@@ -25,7 +25,7 @@ impl Dispatcher {
             let mut busy = Vec::new();
             for (&id, group) in &mut this.groups {
                 group.scheduler.held_keys.clone_from(&this.held_keys);
-                busy.extend((0 < group.scheduler.usage().n_events).then_some(id));
+                busy.extend((group.scheduler.usage().n_events > 0).then_some(id));
             }
             for group in busy {
                 this.with_group(group, |group, step| {

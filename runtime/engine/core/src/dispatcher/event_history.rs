@@ -27,7 +27,8 @@ pub(super) struct FailedAt([u16; 2]);
 
 impl FailedAt {
     pub(super) fn add(&mut self, member: MemberIdx) {
-        let ([_, latest], stored) = (self.0, u16::try_from(member + 1).unwrap_or_default());
+        let [_, latest] = self.0;
+        let stored = u16::try_from(member + 1).unwrap_or_default();
         if latest != stored {
             self.0 = [latest, stored];
         }
@@ -74,13 +75,13 @@ pub(super) struct EventHistory {
 impl EventHistory {
     /// The history of an event that has failed under an earlier leader.
     pub(super) fn of_earlier_term(failures: FailureRecord) -> Self {
-        let last_failure = (0 < failures.attempts).then_some(ResultNumber::EARLIER_TERM);
+        let last_failure = (failures.attempts > 0).then_some(ResultNumber::EARLIER_TERM);
         Self { failures, last_failure, ..Self::default() }
     }
 
     /// Whether an attempt has failed, or a process has crashed.
     pub(super) const fn has_failed(&self) -> bool {
-        0 < self.failures.attempts || 0 < self.n_crashes
+        self.failures.attempts > 0 || self.n_crashes > 0
     }
 
     /// Whether one more crash would make the event a dead letter. It then runs in [isolation](super::isolation).
@@ -98,7 +99,7 @@ impl EventHistory {
 
     /// Why the event is given up, if it is.
     pub(super) const fn given_up(&self) -> Option<DeadReason> {
-        if EVENT_CRASHES_MAX <= self.n_crashes {
+        if self.n_crashes >= EVENT_CRASHES_MAX {
             return Some(DeadReason::ProcessCrashed);
         }
         self.failures.next.given_up()

@@ -81,7 +81,7 @@ impl EventTypes {
         }
         let mut handled = versions.iter().filter_map(|it| it.handled.as_ref());
         self.may_restrict =
-            1 < versions.len() || handled.any(|own| remembered.iter().any(|it| !own.covers(it)));
+            versions.len() > 1 || handled.any(|own| remembered.iter().any(|it| !own.covers(it)));
         self.versions = versions.into_iter().cloned().collect();
         self.remembered.clone_from(remembered);
         self.generation = self.generation.wrapping_add(1);
@@ -122,12 +122,15 @@ impl EventTypes {
 
     /// `None` if all versions accept the event.
     fn restrict_to(&self, accepts: impl Fn(&Declaration) -> bool) -> Option<Restriction> {
-        let (mut first, mut versions, mut n_accepting) = (None, 0, 0);
+        let mut first = None;
+        let mut versions = 0;
+        let mut n_accepting = 0;
         for (idx, _) in (0_u16..).zip(&self.versions).filter(|(_, version)| accepts(version)) {
             versions |= bit((idx - *first.get_or_insert(idx)).into());
             n_accepting += 1;
         }
-        let (generation, first) = (self.generation, first.unwrap_or_default());
+        let generation = self.generation;
+        let first = first.unwrap_or_default();
         (n_accepting < self.versions.len()).then_some(Restriction { generation, first, versions })
     }
 
@@ -232,8 +235,8 @@ mod tests {
             assert!(takers(&types, topic, kind).is_empty());
             assert_eq!(takers(&types, "t", "a.v1"), [0]);
 
-            let (remembered, ignoring) =
-                (types.remembered.clone(), version("t/a.v1", &format!("{topic}/{kind}")));
+            let remembered = types.remembered.clone();
+            let ignoring = version("t/a.v1", &format!("{topic}/{kind}"));
             types.update(&remembered, &[(0, &old()), (1, &old())]);
             assert!(!types.is_accepted(waiting), "a further old member wakes no key");
             types.update(&remembered, &[(0, &old()), (1, &ignoring)]);

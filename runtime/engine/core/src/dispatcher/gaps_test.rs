@@ -7,7 +7,9 @@ use crate::output::Notice;
 
 fn world() -> World {
     let mut world = World::new(7, 2);
-    (world.fail_percent, world.has_plain_acks, world.is_strict) = (0, true, false);
+    world.fail_percent = 0;
+    world.has_plain_acks = true;
+    world.is_strict = false;
     world
 }
 
@@ -24,7 +26,8 @@ fn finish(world: &mut World) -> Vec<u64> {
 #[test]
 fn no_event_is_delivered_before_the_gaps_ahead_of_it_are_settled() {
     let mut world = world();
-    let (first, second) = (world.topics[0], world.topics[1]);
+    let first = world.topics[0];
+    let second = world.topics[1];
     world.publish_keyed(first, &["k"; 500]);
     world.publish_keyed(second, &["k"]);
     world.publish_keyed(first, &["k"; 500]);
@@ -44,7 +47,8 @@ fn deferred_events_that_become_a_gap_are_settled() {
     world.set_pools(8_000, 100_000);
     world.poison = Some(key_hash(b"k", ""));
     world.lead();
-    let (topic, until_ms) = (world.topics[0], world.now_ms + 1_000);
+    let topic = world.topics[0];
+    let until_ms = world.now_ms + 1_000;
     world.publish_keyed(topic, &["k"; 500]);
     world.run(|world| until_ms < world.now_ms);
     world.remove_events(topic, |offset| offset < 499);

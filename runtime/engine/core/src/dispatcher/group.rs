@@ -142,7 +142,8 @@ impl GroupDispatcher {
             }
             &Effect::CrashCounted { topic, offset, n_crashes, failures, .. } => {
                 self.change_history((topic, offset), |history| {
-                    (history.n_crashes, history.failures) = (n_crashes, failures);
+                    history.n_crashes = n_crashes;
+                    history.failures = failures;
                     history.is_isolation_waived = false;
                 });
             }
@@ -345,7 +346,7 @@ impl GroupDispatcher {
         self.scheduler.hold_poison_events(poison_wait_ms.is_some());
         let may_read = self.gaps.is_empty();
         // Reported outcomes can be validated only once their events are read, even if nobody gets more events.
-        let must_scan = may_read && !self.commits.is_empty() && 0 < self.scheduler.n_unread();
+        let must_scan = may_read && !self.commits.is_empty() && self.scheduler.n_unread() > 0;
         while must_scan && self.scan_reported(step) {}
         let rest = self.commits.propose((&mut self.scheduler, &mut self.outcome_queue), step);
         for (id, mut result) in rest.failures {
@@ -389,19 +390,19 @@ impl GroupDispatcher {
     /// Gives fetched events to the scheduler, as long as it wants them. Returns whether there were any.
     fn scan_events(&mut self, may_deliver: bool, step: &mut StepContext<'_>) -> bool {
         let mut n_scanned = 0;
-        while self.scheduler.wants_event(may_deliver, 0 < n_scanned % SCAN_STEP_EVENTS)
+        while self.scheduler.wants_event(may_deliver, n_scanned % SCAN_STEP_EVENTS > 0)
             && let Some(scanned) = self.scan.next(step)
         {
             n_scanned += 1;
             self.scheduler.add_scanned(scanned);
         }
-        0 < n_scanned
+        n_scanned > 0
     }
 
     /// Scans the next event on the way to the events that resuming members have reported. Returns whether there
     /// was one.
     fn scan_reported(&mut self, step: &mut StepContext<'_>) -> bool {
-        let is_needed = 0 < self.scheduler.n_unread() && !self.scheduler.is_full();
+        let is_needed = self.scheduler.n_unread() > 0 && !self.scheduler.is_full();
         let scanned = is_needed.then(|| self.scan.next(step)).flatten();
         scanned.map(|scanned| self.scheduler.add_scanned(scanned)).is_some()
     }
@@ -463,7 +464,8 @@ impl GroupDispatcher {
             let reason = PauseReason::BreakerOpen { event_type, last_error };
             if is_open { step.report_pause(reason) } else { step.report_resume(reason) }
         }
-        let (n_events, n_events_max) = (self.scheduler.events().len(), step.budget.n_events);
+        let n_events = self.scheduler.events().len();
+        let n_events_max = step.budget.n_events;
         let n_full = if self.is_reported_full { n_events_max * 9 / 10 } else { n_events_max };
         let is_full = n_full <= n_events && self.scan.has_unread();
         match (mem::replace(&mut self.is_reported_full, is_full), is_full) {
@@ -487,7 +489,8 @@ impl GroupDispatcher {
     fn deliver(&mut self, step: &mut StepContext<'_>) -> bool {
         // With limits, an event must start when it is delivered.
         let may_prefetch = !self.scheduler.has_limits();
-        let (mut has_delivered, mut without_work) = (false, Vec::new());
+        let mut has_delivered = false;
+        let mut without_work = Vec::new();
         while self.may_start_batch() {
             let window = (self.scheduler.batches(), may_prefetch);
             let Some(member) = self.members.least_busy(window, &without_work, step) else {
@@ -500,7 +503,8 @@ impl GroupDispatcher {
             let ids = self.scheduler.take_batch((member, kind), size);
             self.send_batch((member, kind), &ids, step);
             self.members.chose(member);
-            (self.is_turn_of_first, has_delivered) = (kind == AttemptKind::Retry, true);
+            self.is_turn_of_first = kind == AttemptKind::Retry;
+            has_delivered = true;
         }
         has_delivered
     }
@@ -537,7 +541,7 @@ impl GroupDispatcher {
         let Some(&first) = ids.first() else { return };
         // Even the reaction of its service has crashed a process. A possible poison event is alone
         // in its batch.
-        if EVENT_CRASHES_MAX < scheduler.get(first).n_crashes()
+        if scheduler.get(first).n_crashes() > EVENT_CRASHES_MAX
             && let Some(error) = scheduler.get(first).history().and_then(EventHistory::final_error)
         {
             let why = (error.reason, error.message.as_str());
@@ -547,9 +551,11 @@ impl GroupDispatcher {
         let redrive = |(position, &id)| Some((position, scheduler.get(id).redrive()?));
         let redriven = (0..).zip(ids).filter_map(redrive).collect();
         let session = step.sessions.get(&members.get(member).node).expect("it can take events");
-        let (group, batch) = (step.group, session.batch_id(step.batch_ids.next()));
+        let group = step.group;
+        let batch = session.batch_id(step.batch_ids.next());
         let events = ids.iter().copied().map(Some).collect();
-        let (n_reported, failed_keys) = (0, FailedKeys::default());
+        let n_reported = 0;
+        let failed_keys = FailedKeys::default();
         let had_turn = self.is_turn_of_first == (kind == AttemptKind::First);
         let sent = SentBatch { id: batch, member, kind, had_turn, events, n_reported, failed_keys };
         scheduler.add_batch(sent);
@@ -582,7 +588,7 @@ impl GroupDispatcher {
             self.is_turn_of_first = kind == AttemptKind::First;
         }
         let speed = &mut self.members.get_mut(member_idx).speed;
-        if 0 < report.n_returned {
+        if report.n_returned > 0 {
             speed.batch_returned(!report.duration.is_zero());
         } else if report.is_last {
             speed.batch_ended(ended.len(), report.duration);
@@ -609,7 +615,8 @@ impl GroupDispatcher {
         step: &mut StepContext<'_>,
     ) {
         if !outcomes.is_empty() {
-            let (group, member) = (step.group, self.members.get(member_idx).node);
+            let group = step.group;
+            let member = self.members.get(member_idx).node;
             step.out.notices.push(Notice::Outcomes { group, member, worker, outcomes });
         }
     }
@@ -699,7 +706,8 @@ impl GroupDispatcher {
             } => {
                 // The worker has chosen the time. As a probe, the event would take every turn.
                 self.scheduler.change_history(id, |history| {
-                    (history.last_failure, history.failed_at) = (None, FailedAt::default());
+                    history.last_failure = None;
+                    history.failed_at = FailedAt::default();
                 });
                 return false;
             }

@@ -140,14 +140,15 @@ impl GroupMembers {
     /// whether the process is new to this leader.
     pub(super) fn admit(&mut self, member_idx: MemberIdx, step: &mut StepContext<'_>) -> bool {
         let member = self.get_mut(member_idx);
-        let (node, incarnation) = (member.node, member.member_incarnation);
+        let node = member.node;
+        let incarnation = member.member_incarnation;
         let is_new = member.process.incarnation != incarnation;
         if is_new {
             member.process =
                 MemberProcess { incarnation, since_ms: step.now_ms, ..MemberProcess::default() };
         }
         if member.is_member(step.sessions)
-            && incarnation.is_some_and(|it| 0 < self.n_removals(node, it))
+            && incarnation.is_some_and(|it| self.n_removals(node, it) > 0)
         {
             self.get_mut(member_idx).process.must_resume = true;
             self.send(member_idx, ToMember::RequestResume, step);
@@ -256,7 +257,7 @@ impl GroupMembers {
 
     /// The members that have workers and take events.
     pub(super) fn candidates(&self, sessions: &Sessions) -> impl Iterator<Item = Candidate> {
-        let able = self.iter().filter(|(_, it)| 0 < it.n_workers && it.can_deliver(sessions));
+        let able = self.iter().filter(|(_, it)| it.n_workers > 0 && it.can_deliver(sessions));
         able.map(|(member, it)| Candidate { member, since_ms: it.process.since_ms })
     }
 
@@ -268,11 +269,11 @@ impl GroupMembers {
                 None => (Vec::new(), millis(INSTANCE_SILENT_MAX)),
             };
             let n_removals = member.process.n_removals_within(span_ms, now_ms);
-            let n_removals = if FLAPPING_REMOVALS <= n_removals { n_removals } else { 0 };
+            let n_removals = if n_removals >= FLAPPING_REMOVALS { n_removals } else { 0 };
             UnhealthyMember { node: member.node, ejections, n_removals }
         };
         let running = self.iter().filter(|(_, member)| member.declaration.is_some());
-        running.map(describe).filter(|it| 0 < it.n_removals || !it.ejections.is_empty()).collect()
+        running.map(describe).filter(|it| it.n_removals > 0 || !it.ejections.is_empty()).collect()
     }
 
     pub(super) fn loads(&self, batches: &InFlightBatches) -> Vec<MemberLoad> {
@@ -296,7 +297,8 @@ impl GroupMembers {
         self.get_mut(member_idx).named_topics.clear();
         self.declare(member_idx, service.filter(|it| !it.is_draining).map(|it| it.declaration));
         let member = self.get(member_idx);
-        let (resumed, is_member) = (member.node, member.is_member(sessions));
+        let resumed = member.node;
+        let is_member = member.is_member(sessions);
         // A restarted node does not hold events of its earlier incarnation.
         let incarnation = sessions.get(&resumed).map(|session| session.id.incarnation);
         self.not_resumed.retain(|node, listed| *node != resumed || incarnation < Some(*listed));
@@ -363,7 +365,7 @@ impl GroupMembers {
         let member = self.get(member_idx);
         let session = sessions.get(&member.node);
         !member.is_member(sessions)
-            && session.is_some_and(|it| 0 < self.n_removals(member.node, it.id.incarnation))
+            && session.is_some_and(|it| self.n_removals(member.node, it.id.incarnation) > 0)
     }
 
     fn n_removals(&self, node: NodeId, incarnation: Incarnation) -> u32 {

@@ -59,7 +59,7 @@ impl HandlerSpeed {
     /// Batches that may wait at the member, so that its workers need not wait for the leader.
     pub(super) fn n_prefetched(self, n_workers: usize) -> usize {
         // A batch that waits for long would be returned.
-        if RETURN_AFTER < 2 * self.batch_time {
+        if 2 * self.batch_time > RETURN_AFTER {
             return 0;
         }
         let work_ns = PREFETCH_WORK.as_nanos() * n_workers as u128;

@@ -138,7 +138,8 @@ impl InFlightBatches {
     ) -> Result<Option<Reported>, BadMessage> {
         let Some(&idx) = self.reporting.get(&(member, report.batch)) else { return Ok(None) };
         let InFlightBatch { sent, unconfirmed, .. } = self.get_mut(idx);
-        let (first, end) = (sent.n_reported, sent.n_reported + report.outcomes.len());
+        let first = sent.n_reported;
+        let end = sent.n_reported + report.outcomes.len();
         let ended = sent.events.get(first..end).unwrap_or_default().to_vec();
         let mut pairs = ended.iter().zip(&report.outcomes);
         let is_next =

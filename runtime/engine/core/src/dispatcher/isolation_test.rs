@@ -25,7 +25,9 @@ impl Case {
         world.fail_percent = 0;
         world.lead();
         world.heal();
-        let (group, other_group, topic) = (world.groups[0], world.groups[1], world.topics[0]);
+        let group = world.groups[0];
+        let other_group = world.groups[1];
+        let topic = world.topics[0];
         world.command(Command::SetPaused { group, is_paused: true });
         world.publish_keyed(topic, &["suspect"]);
         let mut case = Self { world, group, other_group, topic };

@@ -174,7 +174,8 @@ impl KeyCommits {
 
     /// Forgets the results whose events are settled. Returns whether there were any.
     fn forget_settled(&mut self, hash: u64, scheduler: &Scheduler) -> bool {
-        let (mut n_bytes, results) = (0, &mut self.held(hash).results);
+        let mut n_bytes = 0;
+        let results = &mut self.held(hash).results;
         let n_before = results.len();
         results.retain(|held| {
             let is_open = scheduler.events().awaits_commit(held.id, held.delivery_id);
@@ -258,7 +259,8 @@ fn transaction_of<'a>(
     scheduler: &Scheduler,
 ) -> Option<KeyTransaction> {
     let write = change.row.clone().map(|row| RowWrite::new(old, row)).transpose().ok()?;
-    let (mut events, mut emitted) = (Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut emitted = Vec::new();
     for held in run {
         let tracked = scheduler.get(held.id);
         events.push((tracked.topic, tracked.offset));
@@ -325,7 +327,8 @@ impl KeyCommits {
         scheduler: &mut Scheduler,
     ) {
         let result = outcome.result.clone();
-        let (delivery_id, change) = (scheduler.get(id).delivery_id, outcome.change.take());
+        let delivery_id = scheduler.get(id).delivery_id;
+        let change = outcome.change.take();
         let held = HeldResult { id, delivery_id, batch, result, change };
         self.n_bytes += held.n_bytes();
         self.hold(scheduler.key_hash(id), scheduler).results.push_back(held);
@@ -338,8 +341,9 @@ impl KeyCommits {
         (scheduler, outcome_queue): (&mut Scheduler, &mut OutcomeQueue),
         step: &mut StepContext<'_>,
     ) -> Rest {
-        let (mut section, mut rest, mut waiting) =
-            (OpenSection::default(), Rest::default(), Vec::new());
+        let mut section = OpenSection::default();
+        let mut rest = Rest::default();
+        let mut waiting = Vec::new();
         while self.n_sections_in_flight < SECTIONS_IN_FLIGHT_MAX
             && self.propose_after_ms <= step.now_ms
             && let Some(hash) = self.due.pop_front()

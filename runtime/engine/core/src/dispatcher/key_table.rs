@@ -93,7 +93,7 @@ impl Key {
 
     /// Whether events have succeeded whose acks are not committed.
     pub(super) const fn has_uncommitted(&self) -> bool {
-        0 < self.n_done
+        self.n_done > 0
     }
 
     pub(super) const fn payload_bytes(&self) -> usize {
@@ -186,8 +186,9 @@ impl KeyTable {
             let removed = self.keys.remove(key.0 as usize);
             self.ids.remove(&removed.hash);
             self.large.remove(&key);
-            if self.keys.is_empty() && ENTRIES_KEPT < self.keys.capacity() {
-                (self.keys, self.ids) = (Slab::new(), HashMap::new());
+            if self.keys.is_empty() && self.keys.capacity() > ENTRIES_KEPT {
+                self.keys = Slab::new();
+                self.ids = HashMap::new();
             }
             removed.hash
         })
@@ -225,7 +226,9 @@ impl KeyTable {
     /// to it if its ack is refused.
     pub(super) fn set_stage(&mut self, id: TrackedId, stage: Stage) {
         let tracked = self.events.get(id);
-        let (key, before, is_read) = (tracked.key, tracked.stage(), tracked.order.is_some());
+        let key = tracked.key;
+        let before = tracked.stage();
+        let is_read = tracked.order.is_some();
         self.events.set_stage(id, stage);
         let key = self.key_mut(key);
         key.n_in_flight += u32::from(stage == Stage::InFlight);
@@ -243,7 +246,9 @@ impl KeyTable {
     pub(super) fn cache(&mut self, id: TrackedId, event: &Event) {
         self.events.set_payload(id, event);
         let tracked = self.events.get(id);
-        let (key, n_bytes, next) = (tracked.key, tracked.n_bytes(), tracked.next);
+        let key = tracked.key;
+        let n_bytes = tracked.n_bytes();
+        let next = tracked.next;
         let first_deferred = self.deferred_from(next);
         let key = self.key_mut(key);
         key.payload_bytes += n_bytes as u32;
@@ -269,7 +274,7 @@ impl KeyTable {
 
     /// Defers an event that is the first one of its key, apart from redriven events.
     pub(super) fn defer(&mut self, id: TrackedId) {
-        if 0 < self.events.get(id).n_bytes() {
+        if self.events.get(id).n_bytes() > 0 {
             self.drop_payload(id);
             self.key_mut(self.events.get(id).key).first_deferred = Some(id);
         }
@@ -278,8 +283,9 @@ impl KeyTable {
     /// A redriven event keeps its payload, because the log may not have it any more.
     fn drop_payload(&mut self, id: TrackedId) {
         let tracked = self.events.get(id);
-        let (key, n_bytes) = (tracked.key, tracked.n_bytes());
-        if 0 < n_bytes {
+        let key = tracked.key;
+        let n_bytes = tracked.n_bytes();
+        if n_bytes > 0 {
             self.key_mut(key).payload_bytes -= n_bytes as u32;
             self.events.drop_payload(id);
         }
@@ -292,7 +298,8 @@ impl KeyTable {
     /// Moves a key to another queue, or out of all queues.
     pub(super) fn move_to(&mut self, key: KeyId, place: Option<Place>) {
         let found = self.key_mut(key);
-        let (before, n_events) = (std::mem::replace(&mut found.place, place), found.n_queued());
+        let before = std::mem::replace(&mut found.place, place);
+        let n_events = found.n_queued();
         if before != place {
             before.into_iter().for_each(|before| self.queues.remove(before, key, n_events));
             place.into_iter().for_each(|place| self.queues.insert(place, key, n_events));
@@ -335,7 +342,8 @@ impl KeyTable {
     fn unlink(&mut self, id: TrackedId) {
         self.drop_payload(id);
         let tracked = self.events.get_mut(id);
-        let (key, next) = (tracked.key, tracked.next.take());
+        let key = tracked.key;
+        let next = tracked.next.take();
         let previous = self.queue_from(self.key(key).first).take_while(|&it| it != id).last();
         match previous {
             Some(previous) => self.events.get_mut(previous).next = next,
@@ -356,7 +364,9 @@ impl KeyTable {
     /// Puts an event back into its queue, in its order.
     fn relink(&mut self, id: TrackedId) {
         let tracked = self.events.get(id);
-        let (key, order, is_redriven) = (tracked.key, tracked.order, tracked.redrive().is_some());
+        let key = tracked.key;
+        let order = tracked.order;
+        let is_redriven = tracked.redrive().is_some();
         let is_earlier = |other: &TrackedId| self.events.get(*other).order < order;
         let previous = self.queue_from(self.key(key).first).take_while(is_earlier).last();
         let first_deferred = self.key(key).first_deferred.filter(is_earlier);
@@ -582,7 +592,7 @@ impl KeyQueues {
     }
 
     pub(super) const fn has_routed(&self) -> bool {
-        0 < self.n_routed_keys
+        self.n_routed_keys > 0
     }
 
     /// The routes that have keys for a kind of attempt, each with the rank and the id of its first key.

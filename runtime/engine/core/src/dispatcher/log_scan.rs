@@ -184,7 +184,8 @@ impl LogScan {
         change: impl FnOnce(&mut SubscriptionReader) -> R,
     ) -> Option<R> {
         let subscription = self.subscriptions.get_mut(&topic)?;
-        let (before, bytes_before) = (subscription.log_order(), subscription.fetched_bytes());
+        let before = subscription.log_order();
+        let bytes_before = subscription.fetched_bytes();
         let result = change(subscription);
         self.fetched_bytes = self.fetched_bytes + subscription.fetched_bytes() - bytes_before;
         let after = subscription.log_order();
@@ -346,7 +347,9 @@ impl SubscriptionReader {
         match added {
             Err(message) => self.report_failure(message, step),
             Ok(()) if mem::take(&mut self.is_failing) => {
-                let (topic, at, message) = (self.topic, self.next, String::new());
+                let topic = self.topic;
+                let at = self.next;
+                let message = String::new();
                 step.report_resume(PauseReason::ReadFailed { topic, at, message });
             }
             Ok(()) => {}
@@ -391,14 +394,15 @@ impl SubscriptionReader {
     fn report_failure(&mut self, message: String, step: &mut StepContext<'_>) {
         self.read_after_ms = step.now_ms + PAUSE_AFTER_FAILURE_MS;
         if !mem::replace(&mut self.is_failing, true) {
-            let (topic, at) = (self.topic, self.next);
+            let topic = self.topic;
+            let at = self.next;
             step.report_pause(PauseReason::ReadFailed { topic, at, message });
         }
     }
 
     fn add_fetched(&mut self, first: Offset, log_order: LogOrder, records: &Records) {
         let n_bytes = records.events_bytes();
-        let is_shared = SHARED_SECTION_BYTES_MIN <= n_bytes;
+        let is_shared = n_bytes >= SHARED_SECTION_BYTES_MIN;
         let events = if is_shared { records.events() } else { records.detached().events() };
         self.fetched = first.plus(records.n_events.into());
         self.sections_bytes += n_bytes;
@@ -411,7 +415,8 @@ impl SubscriptionReader {
     /// If its bytes are malformed, all fetched events are dropped and fetched again.
     fn scan(&mut self, step: &mut StepContext<'_>) -> Option<ScannedEvent> {
         let section = self.sections.front_mut()?;
-        let (offset, event) = (section.offsets.start, section.events.next());
+        let offset = section.offsets.start;
+        let event = section.events.next();
         section.offsets.start = offset.next();
         if section.offsets.is_empty() {
             self.sections_bytes -= section.n_bytes;
@@ -430,19 +435,22 @@ impl SubscriptionReader {
             return None;
         }
         self.next = offset.next();
-        let (at, history) = ((self.topic, offset), self.histories.remove(&offset));
+        let at = (self.topic, offset);
+        let history = self.histories.remove(&offset);
         (!self.is_settled_ahead(offset)).then_some(ScannedEvent { at, event, history })
     }
 
     fn drop_fetched(&mut self) {
         self.sections.clear();
-        (self.sections_bytes, self.fetched) = (0, self.next);
+        self.sections_bytes = 0;
+        self.fetched = self.next;
     }
 
     /// Remembers settled offsets from `next` on. Ranges never overlap, so one lookup decides
     /// whether an offset is settled.
     fn settle(&mut self, offsets: Range<Offset>) {
-        let (mut start, mut end) = (offsets.start.max(self.next), offsets.end.min(self.end));
+        let mut start = offsets.start.max(self.next);
+        let mut end = offsets.end.min(self.end);
         if end <= start {
             return;
         }
@@ -453,7 +461,8 @@ impl SubscriptionReader {
             && start <= last
         {
             self.settled_ahead.remove(&first);
-            (start, end) = (start.min(first), end.max(last));
+            start = start.min(first);
+            end = end.max(last);
         }
         self.settled_ahead.insert(start, end);
     }

@@ -62,7 +62,7 @@ struct Streak {
 
 impl Streak {
     const fn is_long(&self) -> bool {
-        BREAKER_EVENTS <= self.events.len()
+        self.events.len() >= BREAKER_EVENTS
     }
 }
 

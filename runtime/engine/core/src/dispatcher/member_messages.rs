@@ -155,7 +155,7 @@ impl Dispatcher {
         let unfinished = unfinished.filter(|(id, it)| id.is_instance() && !it.parts.is_empty());
         let sizes = unfinished.map(|(&id, it)| (it.n_bytes, id, it.session));
         let n_bytes: usize = sizes.clone().map(|(n_bytes, ..)| n_bytes).sum();
-        match sizes.max().filter(|_| INSTANCE_RESUMES_BYTES_MAX < n_bytes) {
+        match sizes.max().filter(|_| n_bytes > INSTANCE_RESUMES_BYTES_MAX) {
             Some((_, largest, _)) if largest == sender => {
                 return Err(BadMessage::ResumeTooManyBytes);
             }

@@ -30,7 +30,8 @@ fn one_event_at_one_of_two() -> (World, GroupId, TopicId, NodeId) {
     world.fail_percent = 0;
     world.lead();
     world.heal();
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.publish(topic, 1, 1);
     world.transfer_all();
     let holder = world.holder(group, topic, Offset::ZERO).unwrap();
@@ -75,7 +76,8 @@ fn suspended_member_past_its_lease_is_fenced() {
 #[test]
 fn member_that_panics_does_not_take_the_turn_of_a_retry() {
     let (mut world, group, topic, broken) = one_event_at_one_of_two();
-    let (healthy, worker) = (NodeId::new(3 - broken.get()), WorkerId::new(0));
+    let healthy = NodeId::new(3 - broken.get());
+    let worker = WorkerId::new(0);
     world.is_instant = true;
     world.publish_keyed(topic, &["a", "b", "c", "d"]);
     world.work_at(healthy, group, worker);
@@ -170,7 +172,8 @@ fn paused_world(n_workers: u32) -> (World, GroupId, TopicId) {
     let mut world = World::new(7, n_workers);
     world.fail_percent = 0;
     world.lead();
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.command(Command::SetPaused { group, is_paused: true });
     (world, group, topic)
 }
@@ -223,7 +226,8 @@ fn poison_event_at_a_crashed_member() -> (World, GroupId, TopicId, NodeId) {
     world.fail_percent = 0;
     world.lead();
     world.heal();
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.command(Command::SetPaused { group, is_paused: true });
     world.publish_keyed(topic, &["poison"]);
     let poison_event = PoisonEvent { group, topic, offset: Offset::ZERO, n_crashes: 0 };
@@ -304,7 +308,8 @@ fn resumed_events_at_the_reading_limit_do_not_stop_their_group() {
     world.fail_percent = 0;
     world.lead();
     world.heal();
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.publish_keyed(topic, &["a", "b", "c", "d"]);
     world.transfer_all();
     world.follow();
@@ -397,7 +402,9 @@ fn crash_that_is_reported_late_repeats_nothing() {
         world.fail_percent = 0;
         world.lead();
         world.heal();
-        let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+        let group = world.groups[0];
+        let topic = world.topics[0];
+        let worker = WorkerId::new(0);
         world.publish_keyed(topic, &["k"]);
         world.transfer_all();
         // The second report counts as a failed attempt.
@@ -426,7 +433,8 @@ fn poison_event_keeps_its_attempts_across_leaders() {
     world.fail_percent = 0;
     world.poison = Some(key_hash(b"bad", ""));
     world.lead();
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.publish_keyed(topic, &["bad", "good", "bad"]);
     for n in 1..6_u32 {
         let until_ms = world.now_ms + 61_000;
@@ -465,7 +473,9 @@ fn panic_with_many_queued_loses_nothing_else() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.lead();
-    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    let group = world.groups[0];
+    let topic = world.topics[0];
+    let worker = WorkerId::new(0);
     for _ in 0..20 {
         world.publish(topic, 100, 1_000);
     }
@@ -474,7 +484,7 @@ fn panic_with_many_queued_loses_nothing_else() {
         world.work_at(NODE, group, worker);
         world.take_report_at(NODE, group, worker);
     }
-    assert!(world.dispatcher.observe(group).is_some_and(|observed| 200 < observed.n_in_flight));
+    assert!(world.dispatcher.observe(group).is_some_and(|observed| observed.n_in_flight > 200));
     world.work_at(NODE, group, worker);
     world.crash_at(NODE, group, worker);
     world.worker_up_if_down(NODE, group, worker);
@@ -491,7 +501,9 @@ fn outcome_of_an_earlier_redrive_does_not_count() {
     world.dead_letter_percent = 100;
     world.lead();
     world.heal();
-    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    let group = world.groups[0];
+    let topic = world.topics[0];
+    let worker = WorkerId::new(0);
     let handled = |world: &mut World| {
         world.transfer_all();
         for _ in 0..4 {
@@ -524,7 +536,9 @@ fn seek_moves_the_group_position() {
     let mut world = World::new(7, 1);
     world.fail_percent = 0;
     world.lead();
-    let (group, topic, worker) = (world.groups[0], world.topics[0], WorkerId::new(0));
+    let group = world.groups[0];
+    let topic = world.topics[0];
+    let worker = WorkerId::new(0);
     world.drain(world.groups[1]);
     world.publish_keyed(topic, &["k"; 6]);
     world.run(|_| false);
@@ -630,7 +644,8 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
         result: None,
         change: None,
     };
-    let (worker, batch) = (WorkerId::new(0), BatchId::new(batch));
+    let worker = WorkerId::new(0);
+    let batch = BatchId::new(batch);
     ResumeBatch {
         group,
         worker,
@@ -643,7 +658,8 @@ fn resume_batch(group: GroupId, topic: TopicId, offset: u64, batch: u64) -> Resu
 }
 
 fn resume(group: GroupId, n_workers: usize, batches: Vec<ResumeBatch>) -> ToLeader {
-    let (declaration, n_workers) = (Declaration::default(), n_workers as u32);
+    let declaration = Declaration::default();
+    let n_workers = n_workers as u32;
     let services = vec![MemberService { group, is_draining: false, declaration, n_workers }];
     ToLeader::Resume(Resume {
         services,
@@ -659,7 +675,8 @@ fn resume(group: GroupId, n_workers: usize, batches: Vec<ResumeBatch>) -> ToLead
 #[test]
 fn impossible_resumes_are_refused() {
     let mut peer = InvalidPeer::new();
-    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let group = peer.world.groups[0];
+    let topic = peer.world.topics[0];
     let valid = resume_batch(group, topic, 0, 1);
     let mut send = |n_workers, batches| peer.send(vec![resume(group, n_workers, batches)]);
     assert_eq!(send(1, vec![valid.clone()]), None);
@@ -699,7 +716,8 @@ fn impossible_resumes_are_refused() {
 #[test]
 fn forged_batch_id_harms_no_other_member() {
     let (mut world, group, _, holder) = one_event_at_one_of_two();
-    let (hostile, now) = (NodeId::instance(1), world.clocks());
+    let hostile = NodeId::instance(1);
+    let now = world.clocks();
     let mut send = |number, newest| {
         let resume =
             Resume { newest_batch: BatchId::new(newest), is_last: true, ..Resume::default() };
@@ -726,8 +744,10 @@ fn forged_batch_id_harms_no_other_member() {
 /// Each resume claims other events that the leader has not read. They must not add up without a limit.
 #[test]
 fn forged_resumes_do_not_bring_the_backlog_into_memory() {
-    let (mut world, n_events) = (World::new(7, 1), RESUME_EVENTS_MAX + DELIVERY_EVENTS_MAX);
-    let (group, topic) = (world.groups[0], world.topics[0]);
+    let mut world = World::new(7, 1);
+    let n_events = RESUME_EVENTS_MAX + DELIVERY_EVENTS_MAX;
+    let group = world.groups[0];
+    let topic = world.topics[0];
     world.payload_bytes = 1;
     (0..n_events / DELIVERY_EVENTS_MAX)
         .for_each(|_| world.publish_keyed(topic, &["k"; DELIVERY_EVENTS_MAX]));
@@ -750,7 +770,9 @@ fn forged_resumes_do_not_bring_the_backlog_into_memory() {
 #[test]
 fn unfinished_resumes_of_all_instances_share_one_limit() {
     let mut peer = InvalidPeer::new();
-    let (group, topic, now) = (peer.world.groups[0], peer.world.topics[0], peer.world.clocks());
+    let group = peer.world.groups[0];
+    let topic = peer.world.topics[0];
+    let now = peer.world.clocks();
     let mut batch = ResumeBatch { n_reported: 1, ..resume_batch(group, topic, 0, 1) };
     let tenth = vec![0; INSTANCE_RESUMES_BYTES_MAX / 10].into();
     batch.events[0].result = Some(DeliveryResult::DoneEmitting(vec![tenth]));
@@ -786,7 +808,8 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
         let mut batch = resume_batch(group, topic, 0, 1);
         let second = ResumeEvent { position: 1, offset: Offset::new(1), ..batch.events[0].clone() };
         batch.events.push(second);
-        (batch.n_events, batch.n_reported) = (2, n_in_resume as u32);
+        batch.n_events = 2;
+        batch.n_reported = n_in_resume as u32;
         let mut reports = Vec::new();
         for (event, result) in batch.events.iter_mut().zip(results.clone()) {
             if event.position < batch.n_reported {
@@ -794,14 +817,16 @@ fn success_after_a_refused_event_of_its_key_does_not_count() {
                 continue;
             }
             let ResumeEvent { offset, epoch, attempt, .. } = *event;
-            let (duration, is_last) = (Duration::ZERO, event.position == 1);
+            let duration = Duration::ZERO;
+            let is_last = event.position == 1;
             let outcomes =
                 vec![Outcome { topic, offset, epoch, attempt, result, duration, change: None }];
             let report =
                 BatchReport { batch: batch.batch, outcomes, n_returned: 0, is_last, duration };
             reports.push(ToLeader::Report { group, worker: batch.worker, report });
         }
-        let (now, dispatcher) = (world.clocks(), &mut world.dispatcher);
+        let now = world.clocks();
+        let dispatcher = &mut world.dispatcher;
         let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
         for message in [resume(group, 1, vec![batch])].into_iter().chain(reports) {
             dispatcher.member_message(now, (NODE, session), message).unwrap();
@@ -836,8 +861,8 @@ fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
     let mut batch = ResumeBatch { n_reported: 1, ..resume_batch(group, topic, 0, 1) };
     batch.events[0].attempt = 1 + world.state.failing(group).next().unwrap().attempts;
     batch.events[0].result = Some(DeliveryResult::Reacted(vec![vec![0; ENTRY_BYTES_MAX].into()]));
-    let (now, session) =
-        (world.clocks(), SessionId { incarnation: Incarnation::new(1), number: 1_000 });
+    let now = world.clocks();
+    let session = SessionId { incarnation: Incarnation::new(1), number: 1_000 };
     world.dispatcher.member_message(now, (NODE, session), resume(group, 1, vec![batch])).unwrap();
     let proposed = Command::parse(&world.dispatcher.outbox().proposals[0].body);
     assert!(matches!(proposed, Ok(Command::AddDeadLetter { .. })));
@@ -849,13 +874,15 @@ fn dead_letter_is_proposed_without_a_reaction_that_is_too_large() {
 #[test]
 fn resume_without_its_first_part_is_requested_again() {
     let mut peer = InvalidPeer::new();
-    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let group = peer.world.groups[0];
+    let topic = peer.world.topics[0];
     let ToLeader::Resume(resume) = resume(group, 1, vec![resume_batch(group, topic, 0, 1)]) else {
         return;
     };
     let session = SessionId { incarnation: Incarnation::new(1), number: 5_000 };
     let mut receive = |part: Resume| {
-        let (now, message) = (peer.world.clocks(), ToLeader::Resume(part));
+        let now = peer.world.clocks();
+        let message = ToLeader::Resume(part);
         assert_eq!(peer.world.dispatcher.member_message(now, (NODE, session), message), Ok(None));
         let sent = std::mem::take(peer.world.dispatcher.outbox()).messages;
         sent.iter().any(|(.., message)| *message == ToMember::RequestResume)
@@ -873,7 +900,8 @@ fn resume_without_its_first_part_is_requested_again() {
 #[test]
 fn reports_on_other_events_are_refused() {
     let mut peer = InvalidPeer::new();
-    let (group, topic) = (peer.world.groups[0], peer.world.topics[0]);
+    let group = peer.world.groups[0];
+    let topic = peer.world.topics[0];
     let outcome = |topic: TopicId, offset| Outcome {
         topic,
         offset: Offset::new(offset),
@@ -884,7 +912,8 @@ fn reports_on_other_events_are_refused() {
         change: None,
     };
     let mut tell = |outcomes, is_last| {
-        let (worker, duration) = (WorkerId::new(0), Duration::ZERO);
+        let worker = WorkerId::new(0);
+        let duration = Duration::ZERO;
         let report =
             BatchReport { batch: BatchId::new(1), outcomes, n_returned: 0, is_last, duration };
         let resume = resume(group, 1, vec![resume_batch(group, topic, 0, 1)]);
@@ -905,7 +934,8 @@ fn random_messages_cause_no_panic() {
     for seed in 0..n_seeds {
         let mut peer = InvalidPeer::new();
         let mut rng = SplitMix::new(seed);
-        let (groups, topics) = (peer.world.groups.clone(), peer.world.topics.clone());
+        let groups = peer.world.groups.clone();
+        let topics = peer.world.topics.clone();
         for _ in 0..60 {
             let mut pick = |n: u64| rng.below(n);
             let group = groups[pick(2) as usize];

@@ -79,7 +79,8 @@ impl OffsetIndex {
             removed.push(id);
         }
         let Some(SortedOffsets { entries, n_removed }) = self.read.get_mut(&topic) else { return };
-        let (first, n_before) = (entries.partition_point(|entry| entry.0 < start), removed.len());
+        let first = entries.partition_point(|entry| entry.0 < start);
+        let n_before = removed.len();
         let in_range = entries.range_mut(first..).take_while(|entry| entry.0 < end);
         removed.extend(in_range.filter_map(|entry| entry.1.take()));
         *n_removed += removed.len() - n_before;
@@ -98,27 +99,28 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The index must behave like a plain map. Every third offset is tracked, some of them out
-        /// of order, and ranges are removed at random.
-        #[test]
-        fn index_behaves_like_a_map(ranges in prop::collection::vec((0_u64..99, 0_u64..30), 0..20)) {
-            let (mut index, mut model) = (OffsetIndex::default(), BTreeMap::new());
-            let at = |offset| (TopicId::new(1), Offset::new(offset));
-            for offset in (0..99).step_by(3) {
-                let id = TrackedId::of(offset as usize);
-                if offset % 5 == 0 { index.insert(at(offset), id) } else { index.push(at(offset), id) }
-                model.insert(offset, id);
-            }
-            for (start, len) in ranges {
-                let mut removed = Vec::new();
-                index.remove(at(0).0, at(start).1..at(start + len).1, &mut removed);
-                removed.sort_unstable();
-                let expected: Vec<_> = (start..start + len).filter_map(|n| model.remove(&n)).collect();
-                prop_assert_eq!(removed, expected);
-                for offset in 0..99 {
-                    prop_assert_eq!(index.find(at(offset)), model.get(&offset).copied());
+            /// The index must behave like a plain map. Every third offset is tracked, some of them out
+            /// of order, and ranges are removed at random.
+            #[test]
+            fn index_behaves_like_a_map(ranges in prop::collection::vec((0_u64..99, 0_u64..30), 0..20)) {
+                let mut index = OffsetIndex::default();
+    let mut model = BTreeMap::new();
+                let at = |offset| (TopicId::new(1), Offset::new(offset));
+                for offset in (0..99).step_by(3) {
+                    let id = TrackedId::of(offset as usize);
+                    if offset % 5 == 0 { index.insert(at(offset), id) } else { index.push(at(offset), id) }
+                    model.insert(offset, id);
+                }
+                for (start, len) in ranges {
+                    let mut removed = Vec::new();
+                    index.remove(at(0).0, at(start).1..at(start + len).1, &mut removed);
+                    removed.sort_unstable();
+                    let expected: Vec<_> = (start..start + len).filter_map(|n| model.remove(&n)).collect();
+                    prop_assert_eq!(removed, expected);
+                    for offset in 0..99 {
+                        prop_assert_eq!(index.find(at(offset)), model.get(&offset).copied());
+                    }
                 }
             }
         }
-    }
 }

@@ -101,10 +101,13 @@ impl OutcomeQueue {
     ) {
         scheduler.await_commit(id, Stage::Done);
         let tracked = scheduler.get(id);
-        let (topic, offset, epoch) = (tracked.topic, tracked.offset, self.epoch);
+        let topic = tracked.topic;
+        let offset = tracked.offset;
+        let epoch = self.epoch;
         let n_bytes = emitted_bytes(&emitted);
         let transaction = Transaction { group: step.group, topic, offset, epoch, emitted };
-        let (number, delivery_id) = (self.n_transactions_made, tracked.delivery_id);
+        let number = self.n_transactions_made;
+        let delivery_id = tracked.delivery_id;
         self.n_transactions_made += 1;
         self.transactions.push_back(PendingTransaction {
             id,
@@ -129,7 +132,8 @@ impl OutcomeQueue {
             scheduler.change_history(id, |it| it.last_error = Some(message.as_str().into()));
         }
         let tracked = scheduler.get(id);
-        let (offset, epoch) = (tracked.offset, self.epoch);
+        let offset = tracked.offset;
+        let epoch = self.epoch;
         let failed_attempt = FailedAttempt { offset, epoch, class, is_counted, next, message };
         let pending = PendingFailure { id, delivery_id: tracked.delivery_id, failed_attempt };
         self.pending_acks(tracked.topic).failures.push(pending);
@@ -148,14 +152,16 @@ impl OutcomeQueue {
         step: &StepContext<'_>,
     ) {
         let tracked = scheduler.get(id);
-        let (topic, offset, is_given_up) = (tracked.topic, tracked.offset, tracked.is_given_up());
+        let topic = tracked.topic;
+        let offset = tracked.offset;
+        let is_given_up = tracked.is_given_up();
         let records = match scheduler.payload(id) {
             Some(event) => single_event(topic, &event.as_new()).to_vec(),
             None if is_given_up => return scheduler.requeue(id),
             None => return self.give_up(id, (reason, message), scheduler),
         };
         // Our workers keep this limit. A larger command would be proposed and refused for ever.
-        if SECTION_BYTES_MAX < records.len() + emitted_bytes(&emitted) {
+        if records.len() + emitted_bytes(&emitted) > SECTION_BYTES_MAX {
             emitted.clear();
         }
         let dead_letter = DeadLetter {
@@ -218,9 +224,10 @@ impl OutcomeQueue {
         if now_ms < self.propose_after_ms {
             return;
         }
-        let is_due = match self.transactions.is_empty() {
-            true => self.n_acks_in_flight == 0,
-            false => self.may_propose_transaction(),
+        let is_due = if self.transactions.is_empty() {
+            self.n_acks_in_flight == 0
+        } else {
+            self.may_propose_transaction()
         };
         for (topic, pending_acks) in
             if is_due { mem::take(&mut self.acks) } else { BTreeMap::new() }
@@ -266,7 +273,7 @@ impl OutcomeQueue {
     ) {
         // An attempt that was counted meanwhile must not be proposed again: it would count twice.
         failures.retain(|it| scheduler.events().awaits_commit(it.id, it.delivery_id));
-        if FAILURES_MAX < failures.len() {
+        if failures.len() > FAILURES_MAX {
             self.pending_acks(topic).failures = failures.split_off(FAILURES_MAX);
         }
         for pending in &mut failures {
@@ -293,7 +300,7 @@ impl OutcomeQueue {
     /// proposed with an old epoch.
     pub(super) fn set_epoch(&mut self, epoch: GroupEpoch) {
         let has_changed = mem::replace(&mut self.epoch, epoch) != epoch;
-        self.must_keep_order |= has_changed && 0 < self.n_transactions_in_flight;
+        self.must_keep_order |= has_changed && self.n_transactions_in_flight > 0;
     }
 
     /// A proposal was applied. Its effects came before. An outcome that still waits was refused: the
@@ -312,7 +319,8 @@ impl OutcomeQueue {
             PendingOutcomes::Acks { topic, mut failures, .. } => {
                 failures.retain(|it| awaits_commit(scheduler, it.id, it.delivery_id));
                 for pending in failures {
-                    let (id, failed_attempt) = (pending.id, &pending.failed_attempt);
+                    let id = pending.id;
+                    let failed_attempt = &pending.failed_attempt;
                     if failed_attempt.epoch == self.epoch {
                         scheduler.requeue(id);
                     } else {
@@ -374,7 +382,7 @@ impl OutcomeQueue {
             PendingOutcomes::Transaction(pending) => {
                 self.n_transactions_in_flight -= 1;
                 self.transaction_bytes_in_flight -= pending.n_bytes;
-                self.must_keep_order &= 0 < self.n_transactions_in_flight;
+                self.must_keep_order &= self.n_transactions_in_flight > 0;
             }
             PendingOutcomes::DeadLetter(_) => self.n_dead_letters_in_flight -= 1,
         }
@@ -416,7 +424,7 @@ impl OutcomeQueue {
 
     /// Ends the pause if dead letters can be added again.
     pub(super) fn resume_if_quota(&mut self, step: &mut StepContext<'_>) {
-        let has_dead_letters = !self.dead_letters.is_empty() || 0 < self.n_dead_letters_in_flight;
+        let has_dead_letters = !self.dead_letters.is_empty() || self.n_dead_letters_in_flight > 0;
         let is_over = self.is_quota_full && (self.may_have_quota || !has_dead_letters);
         if is_over {
             self.is_quota_full = false;

@@ -42,7 +42,7 @@ impl PayloadStore {
     /// Adds a copy of an event.
     pub(super) fn insert_copy(&mut self, event: &Event) -> PayloadId {
         let n_bytes = event.encoded_bytes();
-        if SMALL_EVENT_BYTES < n_bytes || CHUNKED_EVENTS_MAX <= self.events.len() {
+        if n_bytes > SMALL_EVENT_BYTES || self.events.len() >= CHUNKED_EVENTS_MAX {
             return self.insert(event.detached());
         }
         if self.chunk.capacity() < n_bytes {
@@ -65,7 +65,7 @@ impl PayloadStore {
     #[expect(clippy::needless_pass_by_value, reason = "the id must not be used again")]
     pub(super) fn remove(&mut self, id: PayloadId) {
         self.events.remove(id.idx());
-        if self.events.is_empty() && ENTRIES_KEPT < self.events.capacity() {
+        if self.events.is_empty() && self.events.capacity() > ENTRIES_KEPT {
             self.events = Slab::new();
         }
     }
@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn only_a_bounded_number_of_small_events_shares_chunks() {
-        let (mut store, small) = (PayloadStore::default(), event(b"small"));
+        let mut store = PayloadStore::default();
+        let small = event(b"small");
         assert!(!is_chunked(&mut store, &event(&[7; SMALL_EVENT_BYTES])));
         let n_chunked = (0..2 * CHUNKED_EVENTS_MAX).filter(|_| is_chunked(&mut store, &small));
         assert_eq!(n_chunked.count(), CHUNKED_EVENTS_MAX - 1);

@@ -38,9 +38,10 @@ fn one_step(world: &mut World, faults: Faults) {
     let worker = WorkerId::new(world.rng.below(N_WORKERS.into()) as u32);
     let topic = world.topics[world.rng.below(2) as usize];
     if faults.reassignments && world.chance(2) {
-        match world.chance(50) {
-            true => world.join(group, NodeId::new(2), 1),
-            false => world.leave(group, NodeId::new(2)),
+        if world.chance(50) {
+            world.join(group, NodeId::new(2), 1)
+        } else {
+            world.leave(group, NodeId::new(2))
         }
     }
     if faults.reassignments && world.chance(20) {
@@ -90,7 +91,7 @@ fn one_step(world: &mut World, faults: Faults) {
 /// An operator moves a group back, once no event of the group is in flight.
 fn seek_back(world: &mut World, group: GroupId, topic: TopicId) {
     let observed = world.dispatcher.observe(group).unwrap_or_default();
-    let is_busy = 0 < observed.n_in_flight + observed.n_uncommitted;
+    let is_busy = observed.n_in_flight + observed.n_uncommitted > 0;
     if !world.is_leading || is_busy || !world.proposals.is_empty() || !world.late.is_empty() {
         return;
     }
@@ -140,7 +141,7 @@ fn run(seed: u64, n_steps: usize, faults: Faults) -> World {
         }
     }
     world.finish();
-    assert!(0 < world.n_delivered);
+    assert!(world.n_delivered > 0);
     world
 }
 
@@ -210,7 +211,9 @@ fn one_emitting_group() -> (World, GroupId, TopicId, WorkerId) {
     world.fail_percent = 0;
     world.always_emits = true;
     world.lead();
-    let (group, other, topic) = (world.groups[0], world.groups[1], world.topics[0]);
+    let group = world.groups[0];
+    let other = world.groups[1];
+    let topic = world.topics[0];
     world.drain(other);
     (world, group, topic, WorkerId::new(0))
 }
@@ -265,7 +268,9 @@ fn reply_to_an_earlier_failure_does_not_affect_a_later_one() {
     world.fails_at_once = true;
     world.replies_are_slow = true;
     world.lead();
-    let (group, other, topic) = (world.groups[0], world.groups[1], world.topics[0]);
+    let group = world.groups[0];
+    let other = world.groups[1];
+    let topic = world.topics[0];
     world.drain(other);
     let worker = WorkerId::new(0);
     world.publish_keyed(topic, &["hasty"]);
@@ -290,7 +295,9 @@ fn probe_that_did_not_start_is_replaced() {
     world.fail_percent = 0;
     world.fails_at_once = true;
     world.lead();
-    let (group, other, topic) = (world.groups[0], world.groups[1], world.topics[0]);
+    let group = world.groups[0];
+    let other = world.groups[1];
+    let topic = world.topics[0];
     world.drain(other);
     let worker = WorkerId::new(0);
     world.publish_keyed(topic, &["a", "b", "c", "d", "e", "f", "g"]);
@@ -341,7 +348,7 @@ fn read_of_an_earlier_term_is_ignored() {
     (0..9).for_each(|_| world.publish(topic, 3, 9));
     world.lead();
     (0..2).for_each(|_| world.reply_to_read(false));
-    let is_behind = |read: &EventRead| read.topic == topic && Offset::ZERO < read.from;
+    let is_behind = |read: &EventRead| read.topic == topic && read.from > Offset::ZERO;
     assert!(world.reads.iter().any(is_behind));
     world.follow();
     world.lead();
@@ -424,7 +431,7 @@ fn run_with_members(seed: u64, n_steps: usize, faults: MemberFaults) -> World {
         one_step_with_members(&mut world, faults);
     }
     world.finish();
-    assert!(0 < world.n_delivered);
+    assert!(world.n_delivered > 0);
     world
 }
 
@@ -450,7 +457,7 @@ fn joins_repeat_nothing() {
         let faults = MemberFaults { joins: true, pauses: false, kills: false };
         let world = run_with_members(seed, 8_000, faults);
         assert!(!world.may_repeat, "no member was removed");
-        assert!(4 < world.processes.len(), "hardly any member has joined");
+        assert!(world.processes.len() > 4, "hardly any member has joined");
     }
 }
 

@@ -72,7 +72,7 @@ impl GroupResume {
                 }
             }
         }
-        if RESUME_EVENTS_MAX < n_events || RESUME_BATCHES_MAX < self.batches.len() {
+        if n_events > RESUME_EVENTS_MAX || self.batches.len() > RESUME_BATCHES_MAX {
             return Err(BadMessage::ResumeTooLarge);
         }
         Ok(())
@@ -100,7 +100,8 @@ impl GroupDispatcher {
                 let is_kept =
                     !resumed.is_in_doubt || self.is_untaken(member_idx, &resumed, &claims);
                 if resumed.is_in_doubt {
-                    let (group, batch) = (step.group, resumed.batch);
+                    let group = step.group;
+                    let batch = resumed.batch;
                     self.members.send(
                         member_idx,
                         ToMember::Decided { group, batch, is_kept },
@@ -140,13 +141,16 @@ impl GroupDispatcher {
         resumed: ResumeBatch,
         step: &mut StepContext<'_>,
     ) {
-        let (group, batch) = (step.group, resumed.batch);
+        let group = step.group;
+        let batch = resumed.batch;
         let mut events = vec![None; resumed.n_events as usize];
-        let (mut results, mut stale, mut is_recalled) = (Vec::new(), Positions::default(), false);
+        let mut results = Vec::new();
+        let mut stale = Positions::default();
+        let mut is_recalled = false;
         let is_taken = |event: &&ResumeEvent| self.scheduler.is_key_in_flight(event.key_hash);
         let taken_keys: BTreeSet<_> =
             resumed.events.iter().filter(is_taken).map(|event| event.key_hash).collect();
-        let is_retry = resumed.events.first().is_some_and(|event| 1 < event.attempt);
+        let is_retry = resumed.events.first().is_some_and(|event| event.attempt > 1);
         let mut failed_keys = FailedKeys::default();
         for mut event in resumed.events {
             if let Some(result) = &mut event.result {
@@ -169,7 +173,8 @@ impl GroupDispatcher {
             }
             if let (ResumeAction::New(id), Some(result)) = (action, event.result) {
                 let ResumeEvent { topic, offset, epoch, attempt, .. } = event;
-                let (duration, change) = (Duration::ZERO, event.change);
+                let duration = Duration::ZERO;
+                let change = event.change;
                 results.push((
                     id,
                     Outcome { topic, offset, epoch, attempt, result, duration, change },
@@ -247,7 +252,7 @@ impl GroupDispatcher {
     fn track_unread(&mut self, event: &ResumeEvent) -> Option<TrackedId> {
         // No leader has so many events in flight. With one forged resume after the other, a member could
         // otherwise bring its whole backlog into the memory that all groups share.
-        if RESUME_EVENTS_MAX <= self.scheduler.n_unread() {
+        if self.scheduler.n_unread() >= RESUME_EVENTS_MAX {
             return None;
         }
         let at = (event.topic, event.offset);

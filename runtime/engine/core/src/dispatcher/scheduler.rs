@@ -96,7 +96,9 @@ pub(super) struct Scheduler {
 impl Scheduler {
     /// Must be called first in each step.
     pub(super) const fn start_step(&mut self, now_ms: u64, mono_ms: u64, budget: Budget) {
-        (self.now_ms, self.mono_ms, self.budget) = (now_ms, mono_ms, budget);
+        self.now_ms = now_ms;
+        self.mono_ms = mono_ms;
+        self.budget = budget;
         self.n_moves_left = gates::MOVES_PER_STEP;
     }
 
@@ -177,7 +179,9 @@ impl Scheduler {
             changed = self.table.all_keys();
             for &key in &changed {
                 let found = self.table.key_mut(key);
-                (found.tenant, found.has_permit, found.turn) = (None, false, None);
+                found.tenant = None;
+                found.has_permit = false;
+                found.turn = None;
                 // A key in flight passes no gate, but it counts against the new limit.
                 if let Some(id) = found.first()
                     && let Some(event) = self.payload(id).cloned()
@@ -247,7 +251,7 @@ impl Scheduler {
 
     /// Whether an event of this key is at a member.
     pub(super) fn is_key_in_flight(&self, key_hash: u64) -> bool {
-        self.table.find_key(key_hash).is_some_and(|key| 0 < self.table.key(key).n_in_flight())
+        self.table.find_key(key_hash).is_some_and(|key| self.table.key(key).n_in_flight() > 0)
     }
 
     /// Whether these events of one key are the first events of its queue, in this order.
@@ -263,7 +267,7 @@ impl Scheduler {
         let key = self.get(id).key;
         self.table.key_mut(key).member = member;
         self.set_stage(id, Stage::InFlight);
-        if 0 < self.get(id).n_crashes() {
+        if self.get(id).n_crashes() > 0 {
             self.start_poison_event(id);
         }
         self.place(key);
@@ -286,7 +290,8 @@ impl Scheduler {
     /// Takes the result of an event in flight; see [`FailedKeys`](crate::worker_batches::FailedKeys). A worker
     /// applies the same rule, but it does not know which of its successes the leader has refused.
     pub(super) fn keep_order(&mut self, id: TrackedId, result: &mut DeliveryResult) {
-        let (key_hash, position) = (self.key_hash(id), self.get(id).position);
+        let key_hash = self.key_hash(id);
+        let position = self.get(id).position;
         let position = position.expect("an event in flight is in a batch");
         self.batches.failed_keys(position).keep_order(key_hash, result);
     }
@@ -328,7 +333,8 @@ impl Scheduler {
     /// Settles events. An event that is in flight keeps its key until it returns. Returns whether
     /// one of the events was redriven.
     pub(super) fn settle(&mut self, topic: TopicId, offsets: Range<Offset>) -> bool {
-        let (mut ids, mut has_redriven) = (Vec::new(), false);
+        let mut ids = Vec::new();
+        let mut has_redriven = false;
         self.index.remove(topic, offsets, &mut ids);
         for id in ids {
             let tracked = self.table.events.get_mut(id);
@@ -376,14 +382,15 @@ impl Scheduler {
     /// failed event.
     fn learn_from(&mut self, id: TrackedId, event: &Event) {
         let tracked = self.table.events.get_mut(id);
-        let (key, topic) = (tracked.key, tracked.topic);
+        let key = tracked.key;
+        let topic = tracked.topic;
         if let Some(history) = tracked.history.as_mut().filter(|it| it.has_failed()) {
             history.breaker.get_or_insert_with(|| self.breaker_names.of_failure(topic, event));
         }
         let key = self.table.key_mut(key);
         if key.tenant.is_none() {
             key.tenant = self.tenants.of(event.key());
-            if let Some(tenant) = key.tenant.filter(|_| 0 < key.n_in_flight()) {
+            if let Some(tenant) = key.tenant.filter(|_| key.n_in_flight() > 0) {
                 self.tenants.key_started(tenant);
             }
         }
@@ -392,8 +399,10 @@ impl Scheduler {
     /// Sets the stage of an event, and keeps the counts of running work. The caller places the key.
     fn set_stage(&mut self, id: TrackedId, stage: Stage) {
         let tracked = self.get(id);
-        let (key, is_unread) = (tracked.key, tracked.order.is_none());
-        let (starts, ends) = (stage == Stage::InFlight, tracked.stage() == Stage::InFlight);
+        let key = tracked.key;
+        let is_unread = tracked.order.is_none();
+        let starts = stage == Stage::InFlight;
+        let ends = tracked.stage() == Stage::InFlight;
         self.table.set_stage(id, stage);
         if is_unread {
             self.n_unread_in_flight =

@@ -27,7 +27,7 @@ impl StateRoom {
 
     /// The last row may exceed the room, so that a large row does not wait behind small rows for ever.
     pub(super) fn allows(&self, growth_bytes: u64) -> bool {
-        growth_bytes == 0 || 0 < self.n_left()
+        growth_bytes == 0 || self.n_left() > 0
     }
 
     pub(super) const fn proposed(&mut self, growth_bytes: u64) {
@@ -41,7 +41,7 @@ impl StateRoom {
 
     /// The bytes for keys that wait, if an offer is due.
     pub(super) fn offer(&mut self, mono_ms: u64) -> Option<u64> {
-        let n_bytes = Some(self.n_left()).filter(|&it| 0 < it && self.offer_after_ms <= mono_ms)?;
+        let n_bytes = Some(self.n_left()).filter(|&it| it > 0 && self.offer_after_ms <= mono_ms)?;
         self.offer_after_ms = mono_ms + OFFER_INTERVAL_MS;
         Some(n_bytes)
     }

@@ -96,7 +96,8 @@ impl Tenants {
 
     /// Gives a permit, if the limit allows another permit.
     pub(super) fn try_permit(&mut self, tenant: TenantId, now_ms: u64) -> bool {
-        let (concurrency, has_token) = (self.limit().concurrency, self.has_token(tenant, now_ms));
+        let concurrency = self.limit().concurrency;
+        let has_token = self.has_token(tenant, now_ms);
         let usage = self.usage.entry(tenant).or_default();
         let has_place = concurrency.is_none_or(|max| usage.n_running + usage.n_permits < max.get());
         usage.n_permits += u32::from(has_token && has_place);

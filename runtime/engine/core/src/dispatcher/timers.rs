@@ -75,14 +75,16 @@ impl Timers {
         if result.rows.is_err() {
             self.note(0);
         }
-        let (mut index_keys, mut records) = (Vec::new(), RecordsBuilder::with_capacity(0));
+        let mut index_keys = Vec::new();
+        let mut records = RecordsBuilder::with_capacity(0);
         let found = self.reader.end_read(result, step).unwrap_or_default();
-        let (n_found, mut has_held) = (found.len(), false);
+        let n_found = found.len();
+        let mut has_held = false;
         for (number, (index_key, _)) in (1..).zip(found) {
             let (timer, key) =
                 RowTimer::parse_index_key(index_key.clone()).expect("the state machine wrote it");
             // The last timer tells when to read again, because the read may have stopped at its limit.
-            let must_wait = step.wall_ms < timer.due_ms || TIMER_STEP_BYTES <= records.n_bytes();
+            let must_wait = step.wall_ms < timer.due_ms || records.n_bytes() >= TIMER_STEP_BYTES;
             if must_wait || number == n_found {
                 self.note(timer.due_ms);
             }
@@ -144,7 +146,8 @@ fn push_event(records: &mut RecordsBuilder, timer: RowTimer, key: &Bytes) {
     if timer.token & RowTimer::HEX_KEY_BIT != 0 {
         headers::put(&mut headers, KEY_ENCODING, HEX);
     }
-    let (time_ms, fired) = (timer.due_ms, FiredTimer::new(timer, key));
+    let time_ms = timer.due_ms;
+    let fired = FiredTimer::new(timer, key);
     let payload = serde_json::to_vec(&fired).expect("a timer is plain data");
     let kind = fired.event_type();
     records.push(&NewEvent { id, kind, key, time_ms, headers: &headers, payload: &payload });

@@ -56,10 +56,12 @@ mod tests {
     fn late_timers_keep_the_rate() {
         for rate in [1, 20, 333, 50_000] {
             let per_second = NonZeroU32::new(rate).unwrap();
-            let (mut bucket, start_ms) = (TokenBucket::default(), 1_700_000_000_000);
-            let (mut now_ms, mut n_taken) = (start_ms, 0);
+            let mut bucket = TokenBucket::default();
+            let start_ms = 1_700_000_000_000;
+            let mut now_ms = start_ms;
+            let mut n_taken = 0;
             while now_ms < start_ms + 10_000 {
-                while 0 < bucket.n_tokens(Some(per_second), now_ms) {
+                while bucket.n_tokens(Some(per_second), now_ms) > 0 {
                     bucket.take(Some(per_second), now_ms);
                     n_taken += 1;
                 }

@@ -208,7 +208,7 @@ impl TrackedEvents {
         self.drop_payload(id);
         let stage = self.events.remove(id.idx()).stage;
         *self.count_mut(stage) -= 1;
-        if self.events.is_empty() && ENTRIES_KEPT < self.events.capacity() {
+        if self.events.is_empty() && self.events.capacity() > ENTRIES_KEPT {
             self.events = Slab::new();
         }
     }
@@ -261,7 +261,8 @@ impl TrackedEvents {
         };
         let tracked = self.get_mut(id);
         debug_assert!(tracked.is_deferred(), "an event has one payload");
-        (tracked.payload, tracked.n_bytes) = (Some(payload), n_bytes as u32);
+        tracked.payload = Some(payload);
+        tracked.n_bytes = n_bytes as u32;
         let stage = tracked.stage;
         self.payloads_mut(stage).add(n_bytes);
     }
@@ -269,7 +270,8 @@ impl TrackedEvents {
     pub(super) fn drop_payload(&mut self, id: TrackedId) {
         let tracked = self.get_mut(id);
         let Some(payload) = tracked.payload.take() else { return };
-        let (stage, n_bytes) = (tracked.stage, mem::take(&mut tracked.n_bytes));
+        let stage = tracked.stage;
+        let n_bytes = mem::take(&mut tracked.n_bytes);
         self.payloads_mut(stage).remove(n_bytes as usize);
         self.store.remove(payload);
     }
@@ -311,12 +313,12 @@ impl TrackedEvents {
 
 impl Payloads {
     fn add(&mut self, n_bytes: usize) {
-        self.n_events += usize::from(0 < n_bytes);
+        self.n_events += usize::from(n_bytes > 0);
         self.n_bytes += n_bytes;
     }
 
     fn remove(&mut self, n_bytes: usize) {
-        self.n_events -= usize::from(0 < n_bytes);
+        self.n_events -= usize::from(n_bytes > 0);
         self.n_bytes -= n_bytes;
     }
 }

@@ -84,7 +84,9 @@ impl HeldBatch {
 
     pub(super) fn void(&mut self) {
         self.results.fill(None);
-        (self.n_unconfirmed, self.is_in_doubt, self.is_void) = (0, false, true);
+        self.n_unconfirmed = 0;
+        self.is_in_doubt = false;
+        self.is_void = true;
     }
 
     /// Whether it is completely reported and confirmed.
@@ -94,7 +96,7 @@ impl HeldBatch {
 
     /// Whether the batch is at a worker, or waits for a worker.
     pub(super) const fn is_running(&self) -> bool {
-        0 < self.n_unreported()
+        self.n_unreported() > 0
     }
 
     pub(super) const fn n_unreported(&self) -> usize {

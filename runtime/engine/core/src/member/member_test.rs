@@ -19,11 +19,14 @@ const START: Duration = Duration::from_secs(9);
 
 fn delivery(offset: u64) -> Delivery {
     let mut builder = RecordsBuilder::with_capacity(0);
-    let (id, kind, key) = ("e", "t.v1", &b"k"[..]);
+    let id = "e";
+    let kind = "t.v1";
+    let key = &b"k"[..];
     builder.push(&NewEvent { id, kind, key, time_ms: 0, headers: b"", payload: b"" });
     let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
-    let (topic, offset) = (TopicId::new(1), Offset::new(offset));
+    let topic = TopicId::new(1);
+    let offset = Offset::new(offset);
     Delivery {
         topic,
         offset,
@@ -48,7 +51,8 @@ fn report(batch: u64, offsets: &[u64], result: &DeliveryResult, is_last: bool) -
         duration: Duration::ZERO,
         change: None,
     };
-    let (batch, duration) = (BatchId::new(batch), Duration::ZERO);
+    let batch = BatchId::new(batch);
+    let duration = Duration::ZERO;
     let outcomes = offsets.iter().map(outcome).collect();
     Input::Report {
         group: GROUP,
@@ -295,7 +299,8 @@ fn removed_member_drops_a_batch_that_it_may_not_keep() {
     let mut harness = Harness::new();
     harness.deliver(1, &[0, 1]);
     harness.step(START, report(1, &[0], &DeliveryResult::Done, false));
-    let (session, message) = (harness.session, ToMember::Removed { group: GROUP, n_removals: 1 });
+    let session = harness.session;
+    let message = ToMember::Removed { group: GROUP, n_removals: 1 };
     let out = harness.call(|member, out| {
         assert_eq!(member.leader_message(START, session, message, out), Some((GROUP, 1)));
     });

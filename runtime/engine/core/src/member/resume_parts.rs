@@ -36,7 +36,7 @@ impl ResumeParts {
         let mut piece = empty();
         for event in events {
             let n_more = n_bytes(event.result.as_ref(), event.change.as_deref());
-            if 0 < self.n_bytes && RESUME_PART_BYTES_MAX < self.n_bytes + n_more {
+            if self.n_bytes > 0 && self.n_bytes + n_more > RESUME_PART_BYTES_MAX {
                 let full = std::mem::replace(&mut piece, empty());
                 self.current.batches.extend(Some(full).filter(|full| !full.events.is_empty()));
                 let number = self.current.part_idx + 1;
@@ -71,7 +71,7 @@ pub(super) fn split_report(report: BatchReport, mut each: impl FnMut(BatchReport
     let mut n_piece = 0;
     for outcome in outcomes {
         let n_more = outcome_bytes(&outcome);
-        if 0 < n_piece && RESUME_PART_BYTES_MAX < n_piece + n_more {
+        if n_piece > 0 && n_piece + n_more > RESUME_PART_BYTES_MAX {
             let outcomes = std::mem::take(&mut piece.outcomes);
             each(BatchReport { outcomes, ..piece });
             n_piece = 0;

@@ -235,7 +235,8 @@ impl<R> Process<R> {
             return;
         }
         self.leave_former_at = None;
-        let (node, current) = (self.node, self.incarnation);
+        let node = self.node;
+        let current = self.incarnation;
         let former = replica.state().memberships().filter(|&(_, member, incarnation)| {
             replica.state().instance(member).is_some_and(|it| it.host.is_none())
                 || (member == node && incarnation < current)

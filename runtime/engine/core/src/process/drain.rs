@@ -78,7 +78,8 @@ impl<R> Process<R> {
                 && (self.memberships.is_blocked(group) || self.member.is_drained(group))
                 && self.memberships.tries_to_leave(group, now.mono)
             {
-                let (node, incarnation) = (self.node, self.incarnation);
+                let node = self.node;
+                let incarnation = self.incarnation;
                 let command = Command::LeaveGroup { group, node, incarnation };
                 self.send_command(now, command, Requester::Leave(group), out);
             }

@@ -121,11 +121,11 @@ fn is_gone(
     state: &StateMachine,
 ) -> bool {
     match state.instance(id).and_then(|instance| instance.host) {
-        _ if INSTANCE_SILENT_MAX < silent => true,
+        _ if silent > INSTANCE_SILENT_MAX => true,
         Some(host) if host.node == leader && host.incarnation < incarnation => true,
         // The failure detector knows when its member lease has expired.
         Some(_) => {
-            HOSTED_SILENT_MAX < silent && state.memberships().all(|(_, member, _)| member != id)
+            silent > HOSTED_SILENT_MAX && state.memberships().all(|(_, member, _)| member != id)
         }
         None => false,
     }

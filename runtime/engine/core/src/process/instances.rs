@@ -91,7 +91,7 @@ impl<R> Process<R> {
 
     fn keep_decompressed(&mut self, findings: &Findings) {
         for batch in findings.iter().flatten().filter_map(|claims| claims.batch.as_ref()) {
-            if 0 < self.dispatcher.n_subscribers(batch.topic) {
+            if self.dispatcher.n_subscribers(batch.topic) > 0 {
                 self.screened_batches.push(batch.clone());
             }
         }

@@ -39,7 +39,8 @@ pub(crate) struct LeaderSearch {
 
 impl LeaderSearch {
     pub(crate) fn new(rng: SplitMix) -> Self {
-        let (linked, ask_at) = (BTreeMap::new(), Duration::ZERO);
+        let linked = BTreeMap::new();
+        let ask_at = Duration::ZERO;
         Self { leader: Leader::Unknown, linked, asked: None, ask_at, rng }
     }
 
@@ -59,16 +60,19 @@ impl LeaderSearch {
     pub(crate) fn link_down(&mut self, peer: NodeId) {
         self.linked.remove(&peer);
         if self.asked == Some(peer) {
-            (self.asked, self.ask_at) = (None, Duration::ZERO);
+            self.asked = None;
+            self.ask_at = Duration::ZERO;
         }
     }
 
     pub(crate) const fn found(&mut self, leader: Leader) {
-        (self.leader, self.asked) = (leader, None);
+        self.leader = leader;
+        self.asked = None;
     }
 
     pub(crate) fn lost(&mut self, now: Duration) {
-        (self.leader, self.asked) = (Leader::Unknown, None);
+        self.leader = Leader::Unknown;
+        self.asked = None;
         self.ask_at = now + PAUSE_MIN + self.jitter();
     }
 

@@ -99,7 +99,8 @@ impl<R> GroupMemberships<R> {
         let membership = self.0.entry(group).or_insert(new);
         if matches!(membership.state, State::Leaving(_)) {
             // The service runs again.
-            (membership.state, membership.declaration) = (state, declaration);
+            membership.state = state;
+            membership.declaration = declaration;
         }
         if membership.state == State::Joined {
             return Some((reply, Ok(CommandReply::Done)));
@@ -111,7 +112,8 @@ impl<R> GroupMemberships<R> {
     /// The service has stopped: the process leaves the group, and does not join again.
     pub(crate) fn leave(&mut self, group: GroupId) {
         if let Some(membership) = self.0.get_mut(&group) {
-            (membership.state, membership.reply) = (State::Leaving(Duration::ZERO), None);
+            membership.state = State::Leaving(Duration::ZERO);
+            membership.reply = None;
         }
     }
 
@@ -121,7 +123,8 @@ impl<R> GroupMemberships<R> {
         if matches!(membership.state, State::Leaving(_) | State::Blocked(_)) {
             return false;
         }
-        (membership.state, membership.is_down) = (State::Blocked(Some(Duration::ZERO)), true);
+        membership.state = State::Blocked(Some(Duration::ZERO));
+        membership.is_down = true;
         true
     }
 

@@ -28,7 +28,7 @@ impl<R> Process<R> {
         let is_busy = self.leader() != Leader::This
             || status.applied < status.last_index
             || !self.work.is_empty()
-            || 0 < self.n_reads
+            || self.n_reads > 0
             || self.producer.wake_at().or(self.sender.send_at()).is_some()
             || !self.releaser.is_idle();
         let scheduled_ms = self.releaser.next_ms().map(|at_ms| at_ms.saturating_sub(now.wall_ms));

@@ -70,7 +70,8 @@ impl Node {
     ) -> Self {
         let timeout_factor = replica.is_none().then_some(1);
         let batches = Arc::<OpenBatches>::default();
-        let (incarnation, rng) = (Incarnation::new(1), SplitMix::new(3));
+        let incarnation = Incarnation::new(1);
+        let rng = SplitMix::new(3);
         let parts = Parts {
             node: NODE,
             incarnation,
@@ -126,7 +127,8 @@ impl Node {
 
     /// A group that reads the topic, with one worker.
     fn join(&mut self) -> GroupId {
-        let (name, topics) = (GroupName::new("g").unwrap(), vec![TopicName::new("t").unwrap()]);
+        let name = GroupName::new("g").unwrap();
+        let topics = vec![TopicName::new("t").unwrap()];
         let command = Command::CreateGroup {
             name,
             topics,
@@ -266,7 +268,7 @@ fn large_entry_is_delivered_in_pieces() {
     while node.deliver() {
         n_pieces += 1;
     }
-    assert!(4 <= n_pieces, "{n_pieces} pieces");
+    assert!(n_pieces >= 4, "{n_pieces} pieces");
     assert!(!node.delivered().is_empty());
 }
 
@@ -356,7 +358,8 @@ fn work_of_an_earlier_term_is_dropped() {
         duration: Duration::ZERO,
         change: None,
     };
-    let (is_last, duration) = (true, Duration::ZERO);
+    let is_last = true;
+    let duration = Duration::ZERO;
     let report = BatchReport {
         batch,
         outcomes: vec![outcome(DeliveryResult::Done)],

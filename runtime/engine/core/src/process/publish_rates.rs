@@ -65,7 +65,7 @@ impl PublishRates {
     ) {
         self.buckets.retain(|credential, bucket| {
             bucket.leak(now, rate_of(credential), &mut self.changes);
-            0 < bucket.level
+            bucket.level > 0
         });
     }
 
@@ -116,7 +116,8 @@ mod tests {
 
     #[test]
     fn an_emitter_is_throttled_until_there_is_room_or_no_rate() {
-        let (name, group) = (CredentialName::new("shop").unwrap(), GroupId::new(1));
+        let name = CredentialName::new("shop").unwrap();
+        let group = GroupId::new(1);
         for (seconds, rate) in [(3, Some(RATE)), (2, None)] {
             let mut rates = PublishRates::default();
             assert!(rates.count(Duration::ZERO, (&name, RATE), (30, Some(group))).is_err());

@@ -98,10 +98,10 @@ impl Releaser {
         (token, id): (Token, ScheduledId),
         commit: LogIndex,
     ) -> Option<CommandResult> {
-        if ID_BYTES_MAX < id.id.len() {
+        if id.id.len() > ID_BYTES_MAX {
             return Some(Ok(CommandReply::Discarded(0)));
         }
-        if CANCELLATIONS_MAX <= self.cancellations.len() {
+        if self.cancellations.len() >= CANCELLATIONS_MAX {
             return Some(Err(CommandFailure::NotProposed));
         }
         self.cancellations.push_back(Cancellation { token, id, commit, n_events: 0 });
@@ -136,7 +136,7 @@ impl Releaser {
             return None;
         }
         let mut due = Earliest::new();
-        if 0 < bytes_max {
+        if bytes_max > 0 {
             (due, self.earliest) = mem::take(&mut self.earliest)
                 .into_iter()
                 .partition(|(_, key)| key.at_ms <= wall_ms);
@@ -157,7 +157,7 @@ impl Releaser {
             self.expect(left.topic, left.key);
         }
         // The next read would find only these events again.
-        if 0 < n_due && found.due.is_empty() && self.cancellations.is_empty() {
+        if n_due > 0 && found.due.is_empty() && self.cancellations.is_empty() {
             self.paused_until = now + TICK;
         }
     }

@@ -38,7 +38,8 @@ struct Leader {
 impl Leader {
     fn new() -> Self {
         let (state, releaser, appended) = Default::default();
-        let (cluster, node) = (ClusterId::new([1; 16]), NodeId::new(1));
+        let cluster = ClusterId::new([1; 16]);
+        let node = NodeId::new(1);
         let identity = Identity { cluster, node, incarnation: Incarnation::default() };
         let opened =
             tidings_log::open(Arc::new(MemoryDisk::new()), LogOptions::small(64 << 10), identity);
@@ -51,7 +52,8 @@ impl Leader {
     }
 
     fn apply(&mut self, command: Command) -> CommandResult {
-        let (mut entry, mut effects) = (EntryBuilder::with_capacity(0), Vec::new());
+        let mut entry = EntryBuilder::with_capacity(0);
+        let mut effects = Vec::new();
         entry.push(SectionKind::Command, &command.encode());
         assert!(entry.n_bytes() <= ENTRY_BYTES_MAX);
         let index = self.state.applied().next();
@@ -243,7 +245,8 @@ fn event_leaves_once() {
 
 #[test]
 fn cancellation_takes_all_events_of_its_id_and_none_of_another_topic() {
-    let (mut leader, n_events) = (Leader::new(), CANCELLED_STEP_EVENTS + 3);
+    let mut leader = Leader::new();
+    let n_events = CANCELLED_STEP_EVENTS + 3;
     let mut records = RecordsBuilder::with_capacity(0);
     let event =
         NewEvent { id: "e", kind: "t.v1", key: b"", time_ms: 9, headers: b"", payload: b"" };
@@ -323,7 +326,8 @@ mod slow {
     #[test]
     #[ignore = "slow"]
     fn due_events_take_turns_between_topics() {
-        let (small, large) = ((5 * SCHEDULED_STEP_EVENTS, 0), (5, 1_000_000));
+        let small = (5 * SCHEDULED_STEP_EVENTS, 0);
+        let large = (5, 1_000_000);
         for ((n_events, n_bytes), other_bytes, n_steps) in
             [(small, 0, 1), (small, 1_040_000, 2), (large, 1_000_000, 2)]
         {

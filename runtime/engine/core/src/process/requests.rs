@@ -83,7 +83,7 @@ impl<R> Requests<R> {
     /// Keeps a command until there is a leader. Returns the caller if too many commands are
     /// waiting.
     pub(crate) fn wait(&mut self, now: Duration, command: Command, reply: R) -> Option<R> {
-        if WAITING_MAX <= self.waiting.len() {
+        if self.waiting.len() >= WAITING_MAX {
             return Some(reply);
         }
         self.waiting.push_back((now + CALL_TIMEOUT, command, reply));

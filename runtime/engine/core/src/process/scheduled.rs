@@ -33,7 +33,7 @@ impl<R> Process<R> {
         out.extend(read.map(|read| Output::Run(Task::ReadScheduled(read))));
         let after_ms = self.releaser.next_ms().and_then(|at_ms| at_ms.checked_sub(now.wall_ms));
         // The next tick looks again: also for events that wait for disk space.
-        let is_soon = |after: &Duration| Duration::ZERO < *after && *after < TICK;
+        let is_soon = |after: &Duration| *after > Duration::ZERO && *after < TICK;
         if let Some(after) = after_ms.map(Duration::from_millis).filter(is_soon) {
             self.wake_before(now.mono + after);
         }

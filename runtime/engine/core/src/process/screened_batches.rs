@@ -22,7 +22,7 @@ impl ScreenedBatches {
     pub(super) fn push(&mut self, batch: Records) {
         self.n_bytes += batch.n_bytes();
         self.batches.push_back(batch);
-        while BYTES_MAX < self.n_bytes || BATCHES_MAX < self.batches.len() {
+        while self.n_bytes > BYTES_MAX || self.batches.len() > BATCHES_MAX {
             self.drop_oldest(1);
         }
     }
@@ -50,7 +50,8 @@ mod tests {
     use super::*;
 
     fn batch(id: &str) -> Records {
-        let (mut builder, payload) = (RecordsBuilder::with_capacity(0), &[7; 8_000]);
+        let mut builder = RecordsBuilder::with_capacity(0);
+        let payload = &[7; 8_000];
         builder.push(&NewEvent { id, kind: "a.v1", key: b"", time_ms: 0, headers: b"", payload });
         Records::parse(builder.finish_compressed(TopicId::new(1))).unwrap()
     }
@@ -63,8 +64,9 @@ mod tests {
     #[test]
     fn only_an_equal_batch_gets_the_screened_events() {
         for (id, is_shared) in [("same", true), ("else", false)] {
-            let (mut kept, screened, committed) =
-                (ScreenedBatches::default(), batch("same"), batch(id));
+            let mut kept = ScreenedBatches::default();
+            let screened = batch("same");
+            let committed = batch(id);
             let checked = first_event(&screened);
             kept.push(screened);
             kept.committed(&committed);

@@ -28,7 +28,7 @@ impl<R> Process<R> {
     ) -> Result<(), ShareExceeded> {
         let Some(state) = self.replica().map(|it| it.state()) else { return Ok(()) };
         // An instance may name any group that does not exist. It emits nothing, and must not be remembered.
-        let counts = 0 < n_events && emitter.is_none_or(|it| state.group_topics(it).is_some());
+        let counts = n_events > 0 && emitter.is_none_or(|it| state.group_topics(it).is_some());
         let Some(rate) = state.publish_rate(credential).filter(|_| counts) else { return Ok(()) };
         let counted = self.publish_rates.count(now.mono, (credential, rate), (n_events, emitter));
         self.throttle_groups();

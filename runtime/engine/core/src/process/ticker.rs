@@ -59,7 +59,7 @@ impl Ticker {
         state: &StateMachine,
         dispatcher: &Dispatcher,
     ) -> Vec<Command> {
-        if 0 < self.n_pending {
+        if self.n_pending > 0 {
             return Vec::new();
         }
         let mut commands = self.due_ticks(wall_ms, state);
@@ -89,7 +89,7 @@ impl Ticker {
         let differs = changed(state, dispatcher).next().is_some()
             || undeclared(state, dispatcher).next().is_some();
         let review = differs.then(|| self.review_at.saturating_sub(now));
-        ticks.chain(review).chain((0 < self.n_pending).then_some(Duration::ZERO)).min()
+        ticks.chain(review).chain((self.n_pending > 0).then_some(Duration::ZERO)).min()
     }
 
     fn can_tick(&self, schedule: &CronSchedule, state: &StateMachine) -> bool {
@@ -223,7 +223,8 @@ fn of_service(
     let (group_name, _) = state.group_topics(group).ok_or(Refused::NoSuchGroup { group })?;
     let name = ScheduleName::of(Some(group_name), short.as_str())?;
     let topic = group_name.tick_topic().ok().and_then(|topic| state.topic_id(&topic));
-    let (topic, event) = (topic.ok_or(Refused::Malformed)?, TickEvent::of(&name));
+    let topic = topic.ok_or(Refused::Malformed)?;
+    let event = TickEvent::of(&name);
     Ok((name, Definition { timing: timing.clone(), topic, group: Some(group), event }))
 }
 

@@ -60,7 +60,8 @@ mod tests {
     /// A task whose connection times out must be tried again at once, and must not seem to work meanwhile.
     #[test]
     fn a_slow_failure_is_its_own_delay() {
-        let (mut history, timeout) = (CrashHistory::new(), Duration::from_secs(30));
+        let mut history = CrashHistory::new();
+        let timeout = Duration::from_secs(30);
         for n_crashes in 1..20 {
             assert_eq!(history.on_crash(timeout, timeout * n_crashes), RESTART_DELAY_MIN);
             assert!(timeout < history.probation());

@@ -26,8 +26,10 @@ impl World {
     fn new(strategy: Strategy, restarts: &[Restart]) -> Self {
         let mut actions = Vec::new();
         let supervision = Supervision::new(strategy, None, restarts, &mut actions);
-        let (up, asked) = (BTreeSet::new(), BTreeSet::new());
-        let (due, started) = (Vec::new(), Vec::new());
+        let up = BTreeSet::new();
+        let asked = BTreeSet::new();
+        let due = Vec::new();
+        let started = Vec::new();
         let now = Duration::ZERO;
         let mut world =
             Self { supervision, actions, now, up, asked, due, started, has_escalated: false };

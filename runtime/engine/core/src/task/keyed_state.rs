@@ -52,12 +52,13 @@ fn read_rows(
     keys: &[Bytes],
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
     const PIECE_KEYS: usize = 4 * ROW_READ_BYTES / STATE_BYTES_MAX;
-    let (mut rows, mut n_bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut rows = Vec::with_capacity(keys.len());
+    let mut n_bytes = 0;
     for piece in keys.chunks(PIECE_KEYS) {
         let found = store.get(Table::State(group), piece)?.value;
         n_bytes += found.iter().flatten().map(Bytes::len).sum::<usize>();
         rows.extend(piece.iter().cloned().zip(found.into_iter().map(Option::unwrap_or_default)));
-        if ROW_READ_BYTES <= n_bytes {
+        if n_bytes >= ROW_READ_BYTES {
             break;
         }
     }
@@ -69,7 +70,8 @@ fn read_timers(
     group: GroupId,
     until_ms: u64,
 ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-    let (table, end) = (Table::Timers(group), until_ms.saturating_add(1).to_be_bytes());
+    let table = Table::Timers(group);
+    let end = until_ms.saturating_add(1).to_be_bytes();
     let end = Bytes::copy_from_slice(&end);
     let due = KeyRange { start: Bytes::new(), end: Some(end.clone()) };
     let mut page = store.scan(table, &due, TIMER_STEP_EVENTS, TIMER_STEP_BYTES)?.value;

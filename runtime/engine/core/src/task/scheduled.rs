@@ -182,14 +182,14 @@ impl Found {
         while let Some(&(topic, key)) = turns.front() {
             self.turn = topic;
             let n_left = SCHEDULED_STEP_EVENTS - self.due.len();
-            if n_left == 0 || bytes_max <= n_bytes {
+            if n_left == 0 || n_bytes >= bytes_max {
                 break;
             }
             let part = (n_left.div_ceil(turns.len()), (bytes_max - n_bytes).div_ceil(turns.len()));
             let mut head = Earliest::from([(topic, key)]);
             let events = read_earliest(store, &mut head, wall_ms, part)?;
             n_bytes += events.iter().map(|(it, _)| it.n_bytes() as usize).sum::<usize>();
-            if bytes_max < n_bytes && !self.due.is_empty() {
+            if n_bytes > bytes_max && !self.due.is_empty() {
                 break;
             }
             self.due.extend(events);
@@ -217,7 +217,9 @@ pub fn read_earliest(
 ) -> Result<Vec<(ScheduledRef, Event)>, ScheduleReadError> {
     let until = ScheduleKey::after(until_ms);
     let mut heads: BTreeSet<_> = earliest.iter().map(|(&topic, &key)| (key, topic)).collect();
-    let (mut events, mut n_bytes, mut is_full) = (Vec::new(), 0, false);
+    let mut events = Vec::new();
+    let mut n_bytes = 0;
+    let mut is_full = false;
     // A merge: each turn takes the events of one topic that come before the heads of all other topics.
     while !is_full
         && events.len() < n_events_max

@@ -28,7 +28,10 @@ impl KeyRun {
     /// Gives an event that starts its row.
     pub(super) fn start(&mut self, delivery: &mut Delivery) {
         match &delivery.row {
-            Some(row) => (self.row, self.is_open) = (Some(row.clone()), false),
+            Some(row) => {
+                self.row = Some(row.clone());
+                self.is_open = false;
+            }
             None => delivery.row.clone_from(&self.row),
         }
     }
@@ -60,8 +63,10 @@ impl KeyRun {
         });
         change.n_events += 1;
         if let Some(row) = new_row {
-            (self.row, change.row) = (Some(Arc::new(row.clone())), Some(row));
+            self.row = Some(Arc::new(row.clone()));
+            change.row = Some(row);
         }
-        (outcome.change, self.is_open) = (Some(change), true);
+        outcome.change = Some(change);
+        self.is_open = true;
     }
 }

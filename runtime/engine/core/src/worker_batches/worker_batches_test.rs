@@ -21,7 +21,8 @@ fn delivery(offset: u64, key: &str) -> Delivery {
     let topic = TopicId::new(1);
     let section = builder.finish(topic, ProducerId::NONE, Sequence::new(0));
     let event = Records::parse(section).unwrap().events().next().unwrap().unwrap();
-    let (offset, epoch) = (Offset::new(offset), GroupEpoch::ZERO);
+    let offset = Offset::new(offset);
+    let epoch = GroupEpoch::ZERO;
     Delivery {
         topic,
         offset,
@@ -41,7 +42,8 @@ fn batch(keys: &[&str]) -> Vec<Delivery> {
 }
 
 fn failed() -> DeliveryResult {
-    let (after, class) = (Duration::ZERO, FailureClass::Error);
+    let after = Duration::ZERO;
+    let class = FailureClass::Error;
     DeliveryResult::Retry { after, class, message: "as told".to_owned() }
 }
 
@@ -85,7 +87,8 @@ fn failure_skips_only_its_own_key() {
 /// started is not slow.
 #[test]
 fn slow_batch_gives_up_all_but_its_running_event() {
-    let (mut batches, id) = (WorkerBatches::new(), BatchId::new(1));
+    let mut batches = WorkerBatches::new();
+    let id = BatchId::new(1);
     batches.deliver(id, batch(&["ann", "bob", "cid", "dan"]));
     assert_eq!(batches.recall(id, Recall::IfStarted, START), None);
     batches.next(START, true);
@@ -107,7 +110,9 @@ fn slow_batch_gives_up_all_but_its_running_event() {
 #[test]
 fn long_error_fits_into_a_report() {
     let message = "ü".repeat(2 << 20);
-    let (after, class, reason) = (Duration::ZERO, FailureClass::Error, DeadReason::Fatal);
+    let after = Duration::ZERO;
+    let class = FailureClass::Error;
+    let reason = DeadReason::Fatal;
     let results = [
         DeliveryResult::Skipped { reason: message.clone() },
         DeliveryResult::Retry { after, class, message: message.clone() },
@@ -207,7 +212,10 @@ fn each_event_gets_one_outcome_in_order() {
     for seed in 0..200 {
         let mut rng = SplitMix::new(seed);
         let mut batches = WorkerBatches::new();
-        let (mut n_delivered, mut n_batches, mut n_reported, mut n_ended) = (0_u64, 0, 0_u64, 0);
+        let mut n_delivered = 0_u64;
+        let mut n_batches = 0;
+        let mut n_reported = 0_u64;
+        let mut n_ended = 0;
         let mut reports = Vec::new();
         for step in 0..400 {
             let now = START + Duration::from_millis(3 * step);

@@ -95,7 +95,7 @@ impl Sender {
     pub fn send(&self, body: Body) {
         let n_bytes = body.n_bytes() + QUEUED_OVERHEAD_BYTES;
         let n_queued = self.queue.n_bytes.fetch_add(n_bytes, Ordering::Relaxed) + n_bytes;
-        if LINK_UNCONFIRMED_BYTES_MAX < n_queued as u64 {
+        if n_queued as u64 > LINK_UNCONFIRMED_BYTES_MAX {
             self.close(&format!("the receiver has not read {} MiB", n_queued >> 20));
         }
         if self.queue.close_reason.get().is_none() {
@@ -139,9 +139,9 @@ impl Connection {
 
     /// Receives a message of the handshake.
     pub(super) async fn read(&mut self) -> io::Result<Vec<u8>> {
-        let (n_bytes, kind) =
-            (self.stream.read_u32_le().await? as usize, self.stream.read_u8().await?);
-        if kind != MESSAGE || HANDSHAKE_BYTES_MAX < n_bytes {
+        let n_bytes = self.stream.read_u32_le().await? as usize;
+        let kind = self.stream.read_u8().await?;
+        if kind != MESSAGE || n_bytes > HANDSHAKE_BYTES_MAX {
             return Err(io::Error::other(
                 "the other side does not speak the protocol of instances",
             ));
@@ -221,7 +221,7 @@ async fn write_frames(
             put_frame(&mut buffer, kind, body);
             is_over = kind == GOODBYE;
             next =
-                if is_over || WRITE_BYTES <= buffer.len() { None } else { frames.try_recv().ok() };
+                if is_over || buffer.len() >= WRITE_BYTES { None } else { frames.try_recv().ok() };
         }
         writer.write_all(&buffer).await?;
         writer.flush().await?;
@@ -259,7 +259,7 @@ async fn read_frame(
     fill(header.as_mut_slice(), reader, silent_max).await?;
     let [length @ .., kind] = header;
     let n_bytes = u32::from_le_bytes(length) as usize;
-    if FRAME_BYTES_MAX < n_bytes {
+    if n_bytes > FRAME_BYTES_MAX {
         let reason = format!("a message of {n_bytes} bytes exceeds {FRAME_BYTES_MAX} bytes");
         return Err(End::on_purpose(reason));
     }
@@ -284,7 +284,7 @@ async fn fill(
             }
             Err(_) => silence += LINK_PING_INTERVAL,
         }
-        if silent_max <= silence {
+        if silence >= silent_max {
             return Err(End::on_purpose(format!("no data has arrived for {silent_max:?}")));
         }
     }
@@ -320,7 +320,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_connection_lasts_and_its_goodbye_follows_its_messages() {
         let (a, b) = duplex(1_000);
-        let ((sender, _), (_, other)) = (run(a), run(b));
+        let (sender, _) = run(a);
+        let (_, other) = run(b);
         tokio::time::sleep(100 * SILENT_MAX).await;
         let messages = [Bytes::new(), vec![7; FRAME_BYTES_MAX].into(), "last".into()];
         messages.iter().for_each(|body| sender.send(body.clone().into()));

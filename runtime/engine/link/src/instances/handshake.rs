@@ -121,7 +121,8 @@ pub async fn apply(
     nonce: InstanceNonce,
     is_open: bool,
 ) -> Result<Admission, HandshakeError> {
-    let (credential, proof) = (secret.name().clone(), secret.client_proof(&connection.binding));
+    let credential = secret.name().clone();
+    let proof = secret.client_proof(&connection.binding);
     connection.write(&[&versions(), &encode(&Hello { credential, proof, nonce, is_open })]).await?;
     let (admission, proof) = read::<Result<(Admission, Key), Refusal>>(connection).await??;
     let is_proved = secret.is_server_proof(&connection.binding, &proof);
@@ -181,7 +182,7 @@ fn versions() -> Vec<u8> {
 async fn check_versions(connection: &mut Connection) -> Result<(), HandshakeError> {
     let (oldest, newest) = read(connection).await?;
     connection.version = ClusterVersion::new(newest);
-    let have_one_in_common = oldest <= VERSION && OLDEST_VERSION <= newest;
+    let have_one_in_common = oldest <= VERSION && newest >= OLDEST_VERSION;
     if have_one_in_common { Ok(()) } else { Err(HandshakeError::Version { oldest, newest }) }
 }
 
@@ -216,7 +217,8 @@ mod tests {
         let (mut client, mut server) = connected().await;
         let node = async {
             let applicant = Applicant::greet(&mut server, GREETING).await.unwrap();
-            let (instance, incarnation) = (NodeId::instance(1), Incarnation::new(9));
+            let instance = NodeId::instance(1);
+            let incarnation = Incarnation::new(9);
             let admission =
                 Admission { instance, incarnation, timeout_factor: 1, nodes: Vec::new() };
             applicant.answer(&mut server, Ok((&admission, &verifier))).await.unwrap();

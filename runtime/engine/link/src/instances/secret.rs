@@ -166,8 +166,12 @@ mod tests {
     /// A party in the middle has two connections, and each has another binding.
     #[test]
     fn a_proof_holds_only_for_its_secret_and_its_connection() {
-        let (secret, stranger, binding, other) = (generate(), generate(), [1; 32], [2; 32]);
-        let (verifier, proof) = (secret.verifier(), secret.client_proof(&binding));
+        let secret = generate();
+        let stranger = generate();
+        let binding = [1; 32];
+        let other = [2; 32];
+        let verifier = secret.verifier();
+        let proof = secret.client_proof(&binding);
         assert!(is_client_proof(&verifier, &binding, &proof));
         assert!(!is_client_proof(&verifier, &other, &proof));
         assert!(!is_client_proof(&stranger.verifier(), &binding, &proof));

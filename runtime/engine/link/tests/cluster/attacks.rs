@@ -35,7 +35,8 @@ mod alone {
     #[ignore = "asserts wall time"]
     async fn strangers_are_refused_and_the_healthy_link_stays() {
         let cluster = Cluster::strict(3);
-        let (mut n1, mut n2) = (cluster.start(1, 1), cluster.start(2, 1));
+        let mut n1 = cluster.start(1, 1);
+        let mut n2 = cluster.start(2, 1);
         n1.wait_for("up n2");
         n2.wait_for("up n1");
         let port = cluster.nodes[&1];
@@ -51,7 +52,8 @@ mod alone {
 
         // With TLS, but without the right certificate.
         let ca = cluster.dir.path();
-        let (other_ca, n3) = (tempfile::tempdir().unwrap(), NodeId::new(3));
+        let other_ca = tempfile::tempdir().unwrap();
+        let n3 = NodeId::new(3);
         certs::create_authority(other_ca.path(), None).unwrap();
         certs::issue(other_ca.path(), n3, &other_ca.path().join("n3")).unwrap();
         let cases = [
@@ -143,7 +145,8 @@ fn a_second_process_with_the_same_identity_is_refused() {
 
 /// Waits until the node closes the connection, and returns the bytes that it sent.
 async fn is_closed(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
-    let (start, mut answer) = (Instant::now(), Vec::new());
+    let start = Instant::now();
+    let mut answer = Vec::new();
     // An error also means that the connection is closed.
     let _ = tokio::time::timeout(2 * REFUSED_WITHIN, stream.read_to_end(&mut answer)).await;
     assert!(start.elapsed() < REFUSED_WITHIN, "closed after {:?}", start.elapsed());

@@ -110,7 +110,8 @@ mod alone {
     fn new_certificates_are_read_after_a_failed_handshake() {
         for wrong in [1, 2] {
             let cluster = Cluster::strict(2);
-            let (authority, other) = (cluster.dir.path(), cluster.dir.path().join("other"));
+            let authority = cluster.dir.path();
+            let other = cluster.dir.path().join("other");
             let dir = cluster.settings(wrong, 1).certs;
             certs::create_authority(&other, Some(certs::cluster_id(authority).unwrap())).unwrap();
             certs::issue(&other, NodeId::new(wrong), &dir).unwrap();

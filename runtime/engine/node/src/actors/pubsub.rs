@@ -296,7 +296,8 @@ impl PubSubActor {
                 .for_each(|uplink| uplink.set_has_leader(leader != Leader::Unknown));
             self.link_hosted_instances();
         }
-        let (earlier, end) = (self.shared.member_lease.end(), state.process.member_lease_end());
+        let earlier = self.shared.member_lease.end();
+        let end = state.process.member_lease_end();
         if earlier != end {
             self.shared.member_lease.set_end(end);
             // Reads the clock after the change: a worker that has found the member lease expired did so
@@ -413,11 +414,13 @@ impl PubSubActor {
             || matches!(task, Task::Replica(DiskTask::ImportRows { .. } | DiskTask::Wipe(_)));
         let is_inline = self.shared.reads_inline
             && matches!(task, Task::ReadEvents(_) | Task::ReadStore(_) | Task::ReadScheduled(_));
-        let (shared, myself) = (Arc::clone(&self.shared), myself.clone());
+        let shared = Arc::clone(&self.shared);
+        let myself = myself.clone();
         let work = move || {
             // Without a result, the process would never start another task of this kind.
             let _guard = AbortOnPanic { actor: "disk task" };
-            let (Storage { disk, reader, store }, began) = (shared.storage(), shared.clock.now());
+            let Storage { disk, reader, store } = shared.storage();
+            let began = shared.clock.now();
             let result = task.run(&**disk, reader, store);
             if let Some(error) = result.fatal_error() {
                 error!(%error, "aborting; the next start recovers the store from the log");

@@ -182,14 +182,16 @@ impl Actor for SupervisorActor {
 impl SupervisorActor {
     /// Creates and joins the group in the background: an actor must not wait for a commit.
     fn join(&self, myself: &ActorRef<Msg>, state: &State) {
-        let (node, myself) = (self.context.env.handle.clone(), myself.clone());
+        let node = self.context.env.handle.clone();
+        let myself = myself.clone();
         if !self.spec.has_group() {
             // This fails only if the node is stopping.
             let _ = myself.cast(Msg::Joined(None));
             return;
         }
-        let (spec, name, lock) =
-            (self.spec.clone(), state.name.clone(), Arc::clone(&state.join_lock));
+        let spec = self.spec.clone();
+        let name = state.name.clone();
+        let lock = Arc::clone(&state.join_lock);
         tokio::runtime::Handle::current().spawn(async move {
             let _joining = lock.lock().await;
             let joined = join_group(&node, name, spec);
@@ -240,8 +242,10 @@ impl SupervisorActor {
         let children: Vec<Child> = tasks.chain(group.into_iter().flat_map(workers)).collect();
         let restarts: Vec<_> = children.iter().map(Child::restart).collect();
         self.show(state, |status| {
-            (status.children, status.reason) = (children.iter().map(new_status).collect(), None);
-            (status.group, status.exclusion) = (group, None);
+            status.children = children.iter().map(new_status).collect();
+            status.reason = None;
+            status.group = group;
+            status.exclusion = None;
         });
         let mut actions = Vec::new();
         let supervision =
@@ -360,7 +364,8 @@ impl SupervisorActor {
                 if idx < self.spec.tasks.len() {
                     myself.send_after(supervision.probation(idx), move || Msg::ChildUp(actor));
                 }
-                let (inbox, since) = (child.inbox(), self.context.shared.clock.now());
+                let inbox = child.inbox();
+                let since = self.context.shared.clock.now();
                 let n_restarts = child.n_restarts();
                 if n_restarts > 0 {
                     let label = GroupLabel { group: state.name.to_string() };
@@ -369,8 +374,9 @@ impl SupervisorActor {
                 self.show(state, |status| {
                     status.n_restarts += u64::from(n_restarts > 0);
                     if let Some(child) = status.children.get_mut(idx) {
-                        (child.state, child.since, child.inbox) =
-                            (ChildState::Running, since, inbox);
+                        child.state = ChildState::Running;
+                        child.since = since;
+                        child.inbox = inbox;
                         child.n_restarts = n_restarts;
                     }
                 });
@@ -394,7 +400,9 @@ impl SupervisorActor {
         let ChildExit { exit_reason, culprit, key_hashes } =
             child.on_exit(has_crashed, reason, now, &self.context.pubsub);
         supervision.ended(idx, exit_reason, now, actions);
-        let (group, child, is_gone) = (&state.name, child.name(), supervision.is_gone(idx));
+        let group = &state.name;
+        let child = child.name();
+        let is_gone = supervision.is_gone(idx);
         let event_id = culprit.as_ref().map(|delivery| delivery.event.id());
         let attempt = culprit.as_ref().map(|delivery| delivery.attempt);
         if was_requested {
@@ -417,7 +425,8 @@ impl SupervisorActor {
             status.state = if is_gone { ChildState::Stopped } else { ChildState::Restarting };
             status.since = now;
             if has_crashed && !was_requested {
-                (status.last_reason, status.crashed_keys) = (Some(reason.to_owned()), key_hashes);
+                status.last_reason = Some(reason.to_owned());
+                status.crashed_keys = key_hashes;
             }
         });
     }
@@ -433,7 +442,8 @@ impl SupervisorActor {
 
     fn escalate(&self, state: &State, idx: usize) {
         let Some(JoinedService { group, .. }) = &state.joined else { return };
-        let (now, mut reason) = (self.context.shared.clock.now(), String::new());
+        let now = self.context.shared.clock.now();
+        let mut reason = String::new();
         self.show(state, |status| {
             reason = status.failure_of(idx).unwrap_or_default();
             status.set_state(ServiceState::Stopped, now);

@@ -68,7 +68,9 @@ impl Actor for WorkerActor {
         let WorkerParts { slot, worker, inbox, .. } = &self.parts;
         (self.on_up)(myself.get_id());
         inbox.worker_started(myself);
-        let (group, worker, inbox) = (slot.group, *worker, Arc::clone(inbox));
+        let group = slot.group;
+        let worker = *worker;
+        let inbox = Arc::clone(inbox);
         // If the PubSub actor has stopped, nothing is delivered any more.
         let _ = self.pubsub.cast(ToPubSub::WorkerUp { group, worker, inbox });
         let ServiceEnv { group, handle, .. } = &self.context;
@@ -84,7 +86,8 @@ impl Actor for WorkerActor {
         if let Some(handler) = &mut state.handler
             && timeout(WORKER_STOP_TIMEOUT, handler.stop()).await.is_err()
         {
-            let (group, allowed) = (&self.context.group, WORKER_STOP_TIMEOUT);
+            let group = &self.context.group;
+            let allowed = WORKER_STOP_TIMEOUT;
             warn!(%group, ?allowed, "the stop hook of the service took too long and was cancelled");
         }
         Ok(())

@@ -25,7 +25,8 @@ impl NodeHandle {
                 _ => return Err(CommandError::Unknown),
             },
         };
-        let (time_ms, mut id) = (self.wall_ms(), [0; ID_BYTES]);
+        let time_ms = self.wall_ms();
+        let mut id = [0; ID_BYTES];
         let id = self.publisher.new_id(time_ms, &mut id);
         let event = NewEvent { id, kind, key: b"", time_ms, headers: b"", payload };
         let mut records = RecordsBuilder::with_capacity(event.encoded_bytes());

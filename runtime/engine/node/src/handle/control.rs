@@ -68,7 +68,8 @@ impl Control {
     /// Restarts a service in this node and, if it leads, in the instances. Returns the processes that run the
     /// service. An instance gets the request within a second.
     pub fn restart_service(&self, name: &GroupName) -> Vec<NodeId> {
-        let (shared, node) = (&self.shared, self.shared.identity.node);
+        let shared = &self.shared;
+        let node = self.shared.identity.node;
         let mut processes = Vec::from_iter(shared.registry.restart(name, node).then_some(node));
         if shared.leader() == Leader::This {
             processes.extend(shared.instances.request_restart(name));

@@ -59,7 +59,8 @@ impl NodeHandle {
         if rate.is_none() || n_events == 0 {
             return Ok(());
         }
-        let (credential, n_events) = (credential.clone(), n_events.try_into().unwrap_or(u32::MAX));
+        let credential = credential.clone();
+        let n_events = n_events.try_into().unwrap_or(u32::MAX);
         self.commands.run(Command::CountPublished { credential, n_events }).await.map(drop)
     }
 }

@@ -40,11 +40,11 @@ impl NodeHandle {
         question: &Question,
     ) -> Result<T, CommandError> {
         let question = serde_json::to_vec(question).expect("questions are plain data");
-        if QUESTION_BYTES_MAX < question.len() {
+        if question.len() > QUESTION_BYTES_MAX {
             return Err(CommandError::NotProposed);
         }
-        let (request, deadline) =
-            (PeerRequest::Instance(question.into()), Instant::now() + LEADER_WAIT_MAX);
+        let request = PeerRequest::Instance(question.into());
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
             match self.ask_leader(request.clone()).await {
                 Ok(PeerReply::Part { part, .. }) => {
@@ -104,7 +104,7 @@ impl NodeHandle {
             _ => None,
         });
         let blockage = shared.lock_blockage().clone();
-        let blocked = (SERVICES_SILENT_MAX <= blockage.silent)
+        let blocked = (blockage.silent >= SERVICES_SILENT_MAX)
             .then(|| format!("handlers block all threads: {}", blockage.culprits()));
         let draining = shared.is_draining().then(|| "the instance is stopping".to_owned());
         vec![

@@ -135,7 +135,9 @@ impl EventReader {
                 .filter_map(|topic| Some((topic, core.state().unsettled(group, topic)?)))
                 .collect::<Vec<_>>()
         };
-        let (mut n_events, mut keys, mut n_bytes) = (0, BTreeSet::new(), 0);
+        let mut n_events = 0;
+        let mut keys = BTreeSet::new();
+        let mut n_bytes = 0;
         for (topic, ranges) in self.commands.inspect_replica(query).await? {
             let name = self.topic_text(topic);
             if !forgotten.iter().any(|it| it.topic.includes(&name)) {
@@ -161,7 +163,7 @@ impl EventReader {
                     ranges.next_if(|range| range.end == offset.next());
                 }
                 n_bytes += EVENT_FIXED_BYTES + event.id().len() + event.payload().len();
-                (ranges.peek().is_none() || bytes_max <= n_bytes).then_some(())
+                (ranges.peek().is_none() || n_bytes >= bytes_max).then_some(())
             };
             // Events that cannot be read stay in the count.
             let _ = self.scan(topic, first, look).await;
@@ -270,7 +272,8 @@ impl EventReader {
         indexes: RangeInclusive<LogIndex>,
     ) -> Result<Vec<u8>, ReadError> {
         let reader = self.shared.storage().reader.clone();
-        let (first, now) = (*indexes.start(), self.shared.clock.now());
+        let first = *indexes.start();
+        let now = self.shared.clock.now();
         self.shared.backups.keep_alive(now);
         if first <= reader.last_erasure() && !self.shared.backups.need(first, now) {
             return Ok(EntriesExport(Vec::new()).encode());
@@ -361,7 +364,8 @@ fn read_error(
 /// read, so events can always be decoded.
 fn events_from(blocks: &[Block], from: Offset) -> impl Iterator<Item = StoredEvent> {
     blocks.iter().flat_map(move |block| {
-        let (topic, stored_ms) = (block.offset_range.topic, block.stored_ms);
+        let topic = block.offset_range.topic;
+        let stored_ms = block.stored_ms;
         let events = block.events().filter(move |(offset, _)| from <= *offset);
         events.map(move |(offset, event)| StoredEvent { topic, offset, stored_ms, event })
     })
@@ -374,7 +378,8 @@ mod tests {
     /// A caller must be able to tell a purged event from a log that cannot be read.
     #[test]
     fn purged_events_are_no_failure_of_the_log() {
-        let (offset, start) = (Offset::new(3), Offset::new(7));
+        let offset = Offset::new(3);
+        let start = Offset::new(7);
         let purged = || tidings_log::ReadError::Purged { offset, start };
         let error = read_error("users".to_owned(), Some(start), purged());
         assert!(matches!(error, ReadError::BelowStart { from: 3, start: 7, .. }), "{error}");

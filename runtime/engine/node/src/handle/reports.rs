@@ -136,7 +136,8 @@ impl Reports {
     /// As [`Reports::node`], with only the services within a scope.
     pub fn node_within(&self, scope: &Scope) -> NodeReport {
         let shared = &*self.shared;
-        let (carrier, wall_ms) = (shared.carrier.as_ref(), shared.clock.wall_ms());
+        let carrier = shared.carrier.as_ref();
+        let wall_ms = shared.clock.wall_ms();
         let blockage = shared.lock_blockage().clone();
         let bridges = shared.bridges.iter().map(|(group, it)| (group.clone(), it.info(wall_ms)));
         NodeReport {
@@ -173,7 +174,7 @@ impl Reports {
                 .read_models
                 .first_unbuilt()
                 .filter(|_| shared.store.is_some()),
-            blocked_threads: (SERVICES_SILENT_MAX <= blockage.silent).then(|| BlockedThreads {
+            blocked_threads: (blockage.silent >= SERVICES_SILENT_MAX).then(|| BlockedThreads {
                 duration: blockage.silent,
                 handlers: blockage.culprits(),
             }),
@@ -303,7 +304,8 @@ fn services(
     blockage: &Blockage,
     scope: &Scope,
 ) -> BTreeMap<String, ServiceSummary> {
-    let (now, wall_ms) = (shared.clock.now(), shared.clock.wall_ms());
+    let now = shared.clock.now();
+    let wall_ms = shared.clock.wall_ms();
     let summary = |(group, service): (&GroupName, &ServiceStatus)| {
         let (state, reason) = service.shown();
         let is_blocked = state == ServiceState::Running && blockage.is_blocked(group);

@@ -60,7 +60,8 @@ impl SourceBatch {
 
     /// Ends the batch at a position, with new bookmarks for some parts of the source. It need not have events.
     pub fn end_at(&mut self, position: u64, bookmarks: BTreeMap<u32, Bytes>) {
-        (self.through, self.bookmarks) = (position, bookmarks);
+        self.through = position;
+        self.bookmarks = bookmarks;
     }
 
     /// Adds an event that has passed [`NewEvent::check`], unless the batch is full. An empty batch takes every event.
@@ -72,7 +73,7 @@ impl SourceBatch {
         (event, check): (&NewEvent<'_>, DuplicateCheck),
     ) -> bool {
         let n_event_bytes = self.n_event_bytes + event.encoded_bytes();
-        if EVENT_BYTES_MAX < n_event_bytes + self.sections.len() * SECTION_OVERHEAD_BYTES {
+        if n_event_bytes + self.sections.len() * SECTION_OVERHEAD_BYTES > EVENT_BYTES_MAX {
             return false;
         }
         let last_of_key = self.last_sections.entry(key_hash(event.key, event.id)).or_default();
@@ -86,7 +87,8 @@ impl SourceBatch {
             *last_of_key = self.sections.len();
             self.sections.push((destination, records));
         }
-        (self.through, self.n_event_bytes) = (position, n_event_bytes);
+        self.through = position;
+        self.n_event_bytes = n_event_bytes;
         true
     }
 }
@@ -203,7 +205,8 @@ mod tests {
 
     #[test]
     fn a_full_batch_keeps_its_position() {
-        let (mut batch, largest) = (SourceBatch::after(7), vec![0; EVENT_BYTES_MAX - 30]);
+        let mut batch = SourceBatch::after(7);
+        let largest = vec![0; EVENT_BYTES_MAX - 30];
         assert!(push(&mut batch, (1, ""), &largest));
         assert!(!push(&mut batch, (1, ""), b""));
         assert_eq!(batch.through(), 8);

@@ -56,7 +56,9 @@ impl NodeHandle {
         if allowed < by {
             return Err(AdvanceError::TooFar { left: allowed });
         }
-        let (began, mut left, mut last_group) = (Instant::now(), by, None);
+        let began = Instant::now();
+        let mut left = by;
+        let mut last_group = None;
         loop {
             // The actor's own timer knows nothing of a jump.
             self.commands.tell(Input::Wake);
@@ -106,8 +108,8 @@ impl NodeHandle {
             .commands
             .inspect(move |it| (it.running_events(group), it.backlog(group).unwrap_or_default()))
             .await?;
-        let (name, n_events) =
-            (self.shared.groups.name_of(group), backlog.n_events + backlog.n_unread);
+        let name = self.shared.groups.name_of(group);
+        let n_events = backlog.n_events + backlog.n_unread;
         let named = running.iter().take(NAMED_EVENTS_MAX);
         let named: Vec<_> = named
             .map(|&(topic, offset)| format!("{}@{offset}", self.shared.topic_text(topic)))

@@ -94,7 +94,8 @@ impl NodeHandle {
         let mut error = NotSettled::Timeout;
         let settled = async {
             loop {
-                let (group, topic) = (self.group_of(service), topic.clone());
+                let group = self.group_of(service);
+                let topic = topic.clone();
                 if error == NotSettled::NotSubscribed
                     && self.is_subscribed(&group, &topic).await == Ok(true)
                 {

@@ -67,7 +67,8 @@ impl ClientWorker {
         doorbell: UnboundedSender<WorkerId>,
         seed: u64,
     ) -> Self {
-        let (shared, pubsub) = (&instance.shared, &instance.commands.pubsub);
+        let shared = &instance.shared;
+        let pubsub = &instance.commands.pubsub;
         let inbox = Arc::new(WorkerInbox::new());
         inbox.worker_started(Doorbell(worker, doorbell));
         let parts = WorkerParts {
@@ -106,7 +107,7 @@ impl ClientWorker {
     pub(super) fn offer(&self, now: Duration) -> Option<Offer> {
         self.parts.inbox.with_batches(|batches| {
             let first = batches.peek().filter(|_| self.parts.member_lease.is_valid(now))?;
-            Some(Offer { n_events: batches.n_held(), is_retry: 1 < first.attempt })
+            Some(Offer { n_events: batches.n_held(), is_retry: first.attempt > 1 })
         })
     }
 
@@ -115,17 +116,23 @@ impl ClientWorker {
     pub(super) fn lend(&mut self, n_events_max: usize, now: Duration) -> Vec<LeasedEvent> {
         let batches = self.parts.inbox.with_batches(mem::take);
         let rules = Rules { consumer: &self.consumer, parts: &self.parts };
-        let (mut leased, mut position) = (Vec::new(), 0);
+        let mut leased = Vec::new();
+        let mut position = 0;
         // The current key, its row until an event is leased with it, and whether its further events must return.
-        let (mut key, mut row, mut is_blocked) = (None, None, false);
+        let mut key = None;
+        let mut row = None;
+        let mut is_blocked = false;
         let first_step = |delivery: &Delivery| {
             if key.replace(delivery.event.key_hash) != Some(delivery.event.key_hash) {
-                (row, is_blocked) = (delivery.row.is_some().then(|| row_of(delivery)), false);
+                row = delivery.row.is_some().then(|| row_of(delivery));
+                is_blocked = false;
             }
             let step = match rules.admit(delivery, row.as_ref()) {
                 _ if is_blocked || leased.len() == n_events_max => Step::Released,
                 Ok(topic) => {
-                    let (delivery, row, worker) = (delivery.clone(), row.take(), self.parts.worker);
+                    let delivery = delivery.clone();
+                    let row = row.take();
+                    let worker = self.parts.worker;
                     leased.push(LeasedEvent {
                         topic: topic.into(),
                         delivery,
@@ -145,8 +152,8 @@ impl ClientWorker {
             position += 1;
             step
         };
-        (self.run, self.lent_at) =
-            ((!batches.is_idle()).then(|| Run::new(batches, first_step)), now);
+        self.run = (!batches.is_idle()).then(|| Run::new(batches, first_step));
+        self.lent_at = now;
         for event in leased.iter_mut().take_while(|_| spans::is_enabled()) {
             let span = self.spans.entry(event.position).or_insert_with(ProcessSpans::new);
             let names = || (self.consumer.group.to_string(), event.topic.to_string());
@@ -183,7 +190,7 @@ impl ClientWorker {
         };
         let Some(mut report) = run.advance(end) else { return false };
         // The leader sizes the next batches by this duration.
-        if 0 < report.n_returned {
+        if report.n_returned > 0 {
             report.duration = now.saturating_sub(self.lent_at);
         } else if self.consumer.plan.workers.is_none() && !report.duration.is_zero() {
             report.duration = report.duration.max(BATCH_WORK * report.outcomes.len() as u32);

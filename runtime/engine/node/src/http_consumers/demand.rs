@@ -78,7 +78,7 @@ impl<R> Demand<R> {
 
     /// Queues a request. Returns its reply if too many requests wait.
     pub(super) fn wait(&mut self, reply: R, terms: LeaseTerms, now: Duration) -> Result<(), R> {
-        if WAITING_REQUESTS_MAX <= self.waiting.len() {
+        if self.waiting.len() >= WAITING_REQUESTS_MAX {
             return Err(reply);
         }
         self.waiting.push_back(Waiting { reply, terms, until: now + terms.wait.max(WAIT_MIN) });
@@ -105,8 +105,8 @@ impl<R> Demand<R> {
     /// Single events arrive one by one, and the node cannot see the last one coming. So it waits briefly, but only for
     /// as many events as the request before has found.
     pub(super) fn next_request(&mut self, now: Duration) -> Option<Waiting<R>> {
-        let (n_wanted, &(_, since)) =
-            (self.waiting.front()?.terms.n_events_max, self.offers.front()?);
+        let n_wanted = self.waiting.front()?.terms.n_events_max;
+        let &(_, since) = self.offers.front()?;
         let may_fill =
             self.n_planned.is_none() && self.offers.len() < n_wanted.min(self.n_expected);
         if may_fill && now < since + FILL_WAIT {
@@ -147,13 +147,13 @@ impl<R> Demand<R> {
         let n_wanted: usize = self.waiting.iter().map(|request| request.terms.n_events_max).sum();
         let n_needed = self
             .n_planned
-            .filter(|_| 0 < n_wanted)
+            .filter(|_| n_wanted > 0)
             .map(|n_planned| n_planned + self.overdue.len())
             .unwrap_or(self.busy.len() + n_wanted)
             .min(WORKERS_MAX);
         let offering = self.offers.iter().map(|&(worker, _)| worker);
-        let (n_workers, mut resize) =
-            (self.idle.len() + offering.len() + self.busy.len(), Resize::default());
+        let n_workers = self.idle.len() + offering.len() + self.busy.len();
+        let mut resize = Resize::default();
         if n_workers < n_needed {
             let used: BTreeSet<_> =
                 self.idle.iter().chain(&self.busy).copied().chain(offering.clone()).collect();

@@ -105,7 +105,8 @@ fn check_patterns(node: &NodeHandle, consumer: &Consumer) -> Result<(), LeaseErr
     if node.topic_store().is_none() {
         return Ok(());
     }
-    let (filters, topics) = (consumer.plan.filters(), node.shared.topics.names());
+    let filters = consumer.plan.filters();
+    let topics = node.shared.topics.names();
     let patterns = filters.patterns();
     let mut matching =
         topics.into_iter().filter(|topic| patterns.iter().any(|it| it.matches(topic)));

@@ -135,7 +135,7 @@ impl<'a> LeaseTable<'a> {
         let mut lease = self.leases.remove(&number).ok_or(LeaseError::Ended)?;
         self.finish(&mut lease, outcomes, now);
         let state = LeaseState { n_open: lease.open.len(), expires_in: lease.duration };
-        if 0 < state.n_open {
+        if state.n_open > 0 {
             self.leases
                 .insert(number, OpenLease { holder, expires_at: now + lease.duration, ..lease });
         }
@@ -241,10 +241,12 @@ impl<'a> LeaseTable<'a> {
             if events.is_empty() {
                 return self.demand.put_back(request);
             }
-            let (number, open) = (self.rng.next_u64(), (0..events.len()).collect());
+            let number = self.rng.next_u64();
+            let open = (0..events.len()).collect();
             let id = LeaseId { node: node.id(), group: consumer.group.clone(), task, number };
             let lease = Arc::new(Lease { id, consumer: Arc::clone(consumer), events });
-            let ((reply, holder), duration) = (request.reply, request.terms.duration);
+            let (reply, holder) = request.reply;
+            let duration = request.terms.duration;
             let sent = reply.send(Ok(self.answer(Some(Arc::clone(&lease)))));
             self.leases.insert(
                 number,
@@ -270,7 +272,8 @@ impl<'a> LeaseTable<'a> {
     /// lose their attempts because of it.
     fn take_events(&mut self, n_events_max: usize, now: Duration) -> Vec<LeasedEvent> {
         let takes_runs = self.member.consumer.plan.workers.is_some();
-        let (mut events, mut n_bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut n_bytes = 0;
         while let Some(id) = self.demand.oldest_offer() {
             let offer = self.worker(id).offer(now);
             let (n_events, is_alone) = match offer {
@@ -358,14 +361,16 @@ impl<'a> LeaseTable<'a> {
         }
         let &Membership { instance, consumer, group, .. } = self.member;
         for id in added {
-            let (place, seed) = ((Arc::clone(consumer), group, id), self.rng.next_u64());
+            let place = (Arc::clone(consumer), group, id);
+            let seed = self.rng.next_u64();
             let worker = ClientWorker::start(instance, place, self.doorbell.clone(), seed);
             self.workers.insert(id, worker);
         }
         removed.iter().filter_map(|id| self.workers.remove(id)).for_each(|it| it.stop(instance));
         let children: Vec<_> = self.workers.values().map(ClientWorker::status).collect();
         instance.shared.registry.change(&consumer.group, |status| {
-            (status.n_workers, status.children) = (children.len() as u32, children);
+            status.n_workers = children.len() as u32;
+            status.children = children;
         });
     }
 }

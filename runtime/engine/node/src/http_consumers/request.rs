@@ -200,7 +200,8 @@ impl FromStr for LeaseId {
             let mut parts = text.splitn(3, '.');
             let node = NodeId::new(parts.next()?.parse().ok()?);
             let both = u128::from_str_radix(parts.next()?, 16).ok()?;
-            let (task, number) = ((both >> 64) as u64, both as u64);
+            let task = (both >> 64) as u64;
+            let number = both as u64;
             Some(Self { node, task, number, group: GroupName::new(parts.next()?).ok()? })
         };
         parse().ok_or(LeaseError::Ended)

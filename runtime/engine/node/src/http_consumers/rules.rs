@@ -34,7 +34,8 @@ impl Rules<'_> {
     /// # Errors
     /// The ending of an event that the client does not get.
     pub(super) fn admit(self, delivery: &Delivery, row: Option<&Row>) -> Result<TopicName, Ending> {
-        let (plan, event) = (&self.consumer.plan, &delivery.event);
+        let plan = &self.consumer.plan;
+        let event = &delivery.event;
         let topic = self.parts.publisher.topic_name(delivery.topic);
         let topic = topic.expect("the name of a topic comes with its first event");
         let handler = plan.handler(&topic, event.kind());
@@ -107,7 +108,8 @@ impl Rules<'_> {
 
     /// The emitted events of a success, and its row if that has changed. The error says why they cannot be stored.
     fn new_row(self, delivery: &Delivery, ack: Ack) -> Result<(Vec<Bytes>, Option<Bytes>), String> {
-        let (Ack { emitted, state, edits }, Consumer { group, plan, .. }) = (ack, self.consumer);
+        let Ack { emitted, state, edits } = ack;
+        let Consumer { group, plan, .. } = self.consumer;
         let Some(version) = plan.state_version.filter(|_| delivery.row.is_some()) else {
             return Ok((emitted, None));
         };
@@ -118,9 +120,10 @@ impl Rules<'_> {
             let _ = take_fired(&mut row, delivery);
         }
         if let Some(state) = state.or_else(|| edits.deletes().then(Bytes::new)) {
-            (row.version, row.state) = (version, state);
+            row.version = version;
+            row.state = state;
         }
-        if STATE_BYTES_MAX < row.state.len() {
+        if row.state.len() > STATE_BYTES_MAX {
             return Err(format!(
                 "the new state has {} bytes; the limit is {STATE_BYTES_MAX}",
                 row.state.len()
@@ -132,7 +135,7 @@ impl Rules<'_> {
             timer_token(group.as_str(), topic, &delivery.event)
         })?;
         let n_bytes = row.n_bytes() + emitted_bytes(&emitted);
-        if TRANSACTION_BYTES_MAX < n_bytes {
+        if n_bytes > TRANSACTION_BYTES_MAX {
             return Err(format!(
                 "the new state and the emitted events have {n_bytes} bytes; the limit is {TRANSACTION_BYTES_MAX}"
             ));

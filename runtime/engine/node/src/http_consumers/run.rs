@@ -61,7 +61,8 @@ impl<O> Run<O> {
         while let Some((event, step)) = self.steps.get_mut(self.n_replayed)
             && !matches!(step, Step::Leased)
         {
-            let (position, step) = (self.n_replayed, std::mem::replace(step, Step::Released));
+            let position = self.n_replayed;
+            let step = std::mem::replace(step, Step::Released);
             self.n_replayed += 1;
             // Otherwise an earlier event of its key has failed.
             if self.batches.peek().is_some_and(|next| (next.topic, next.offset) == *event) {
@@ -85,7 +86,7 @@ impl<O> Run<O> {
         let n_returned = self.n_returned();
         self.steps.truncate(self.steps.len() - n_returned);
         let report = self.batches.report_returning(n_returned, self.clock)?;
-        (!report.outcomes.is_empty() || 0 < n_returned).then_some(report)
+        (!report.outcomes.is_empty() || n_returned > 0).then_some(report)
     }
 
     /// Released events must not wait behind a slow handler. Only the end of a batch can return early.

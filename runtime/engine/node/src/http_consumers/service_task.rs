@@ -46,7 +46,8 @@ pub(super) async fn run(
     (task, consumer): (u64, &Arc<Consumer>),
     requests: &mut Receiver<Request>,
 ) {
-    let (instance, name) = (&hosted.handle, &consumer.group);
+    let instance = &hosted.handle;
+    let name = &consumer.group;
     let declaration = consumer.plan.declaration();
     let status = ServiceStatus {
         handled: declaration.handled,
@@ -78,7 +79,8 @@ async fn join(
     consumer: &Consumer,
     requests: &mut Receiver<Request>,
 ) -> Option<(GroupId, Request)> {
-    let (instance, mut asked_at) = (&hosted.handle, hosted.handle.now());
+    let instance = &hosted.handle;
+    let mut asked_at = hosted.handle.now();
     while instance.now() < asked_at + LEAVE_AFTER
         && !node.shared.is_draining()
         && !hosted.has_ended()
@@ -121,8 +123,10 @@ async fn serve(
         was_behind: consumer.plan.is_broadcast,
         waits_until: instance.now(),
     };
-    let (mut inputs, mut ready) = (vec![first], Vec::new());
-    let (mut used_at, mut check_at) = (instance.now(), instance.now());
+    let mut inputs = vec![first];
+    let mut ready = Vec::new();
+    let mut used_at = instance.now();
+    let mut check_at = instance.now();
     let is_idle = loop {
         let now = instance.now();
         // The requests of a client that drains must not keep it draining for ever.

@@ -64,7 +64,8 @@ impl HostedInstance {
         node: &NodeHandle,
         client: ClientIdentity,
     ) -> Result<Self, CommandError> {
-        let (mut nonce, incarnation) = ([0; 16], node.shared.identity.incarnation);
+        let mut nonce = [0; 16];
+        let incarnation = node.shared.identity.incarnation;
         getrandom::fill(&mut nonce).expect("the node got random bytes at its start");
         let open = Command::OpenInstance {
             credential: client.credential.clone(),
@@ -75,7 +76,8 @@ impl HostedInstance {
             return Err(CommandError::Unknown);
         };
         let actors = wire(parts(node, (instance, incarnation)), None).await;
-        let (own, of_node) = (actors.pubsub.clone(), node.commands.pubsub.clone());
+        let own = actors.pubsub.clone();
+        let of_node = node.commands.pubsub.clone();
         // A cast fails only if its actor has stopped.
         node.shared.relay.attach(
             (instance, incarnation),
@@ -83,7 +85,8 @@ impl HostedInstance {
             move |link, event| drop(of_node.cast(ToPubSub::FromHosted(link, event))),
         );
         info!(%instance, program = client.program.name, "hosting an instance for a client over HTTP");
-        let (handle, (is_needed, dropped)) = (actors.handle.clone(), oneshot::channel());
+        let handle = actors.handle.clone();
+        let (is_needed, dropped) = oneshot::channel();
         node.core().spawn(run(node.clone(), actors, client, dropped));
         Ok(Self {
             handle,

@@ -59,7 +59,8 @@ pub struct InstanceOptions {
 impl InstanceOptions {
     /// Options for an instance without services, with a temporary directory.
     pub fn new(connect: Vec<String>, secret: SecretSource) -> Self {
-        let (data, program) = (DataDir::temporary(), Program::default());
+        let data = DataDir::temporary();
+        let program = Program::default();
         Self { connect, secret, data, program, services: Vec::new(), drain_timeout: DRAIN_TIMEOUT }
     }
 }
@@ -78,7 +79,8 @@ pub fn start(options: InstanceOptions) -> BoxFuture<'static, Result<RunningNode,
     Box::pin(async move {
         let threads =
             NodeThreads::of_instance().map_err(|error| system("starting the threads", &error))?;
-        let (core, pubsub_thread) = (threads.core().clone(), threads.pubsub().clone());
+        let core = threads.core().clone();
+        let pubsub_thread = threads.pubsub().clone();
         let place = Place {
             clock: Arc::new(SystemClock),
             core,
@@ -116,7 +118,9 @@ pub(crate) async fn connect_and_wire(
         service.start = GroupStart::Beginning;
     }
     let Place { clock, core, pubsub_thread, services_runtime } = place;
-    let (started, data, mut nonce) = (clock.now(), data.open()?, [0; 16]);
+    let started = clock.now();
+    let data = data.open()?;
+    let mut nonce = [0; 16];
     let seed = getrandom::fill(&mut nonce).and_then(|()| getrandom::u64());
     let seed = seed.map_err(|error| system("reading randomness", &error))?;
     let uplink = Uplink::new(connect, secret, InstanceNonce::new(nonce), dialer)?;

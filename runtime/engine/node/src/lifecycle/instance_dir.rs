@@ -158,8 +158,8 @@ fn read_id(dir: &Path) -> io::Result<Option<(GroupOwner, String)>> {
 
 /// The id is durable before its groups acknowledge an event.
 fn write_id(dir: &Path, cluster: ClusterId) -> io::Result<(GroupOwner, String)> {
-    let (owner, unfinished) =
-        (GroupOwner::Directory(random()), dir.join(ID_FILE).with_extension("tmp"));
+    let owner = GroupOwner::Directory(random());
+    let unfinished = dir.join(ID_FILE).with_extension("tmp");
     let mut file = File::create(&unfinished)?;
     writeln!(file, "{owner} {cluster}")?;
     file.sync_all()?;
@@ -196,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_temporary_directory_ends_with_its_instance() {
-        let (dir, instance) = (DataDir::temporary(), NodeId::instance(1));
+        let dir = DataDir::temporary();
+        let instance = NodeId::instance(1);
         let open = dir.clone().open().unwrap();
         fs::write(dir.path().join("model"), "").unwrap();
         assert_eq!(open.owner(CLUSTER, instance).unwrap(), instance.into());

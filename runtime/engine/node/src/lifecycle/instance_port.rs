@@ -49,7 +49,8 @@ pub(crate) fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Serves the port until the task is aborted.
 pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
-    let (acceptor, log_limit) = (Acceptor::generate(), Arc::new(LogLimit::new()));
+    let acceptor = Acceptor::generate();
+    let log_limit = Arc::new(LogLimit::new());
     let mut applicants = VecDeque::<AbortHandle>::new();
     loop {
         let (stream, address) = match listener.accept().await {
@@ -63,11 +64,13 @@ pub(crate) async fn accept(listener: TcpListener, node: NodeHandle) {
             }
         };
         applicants.retain(|task| !task.is_finished());
-        if APPLICANTS_MAX <= applicants.len() {
+        if applicants.len() >= APPLICANTS_MAX {
             applicants.pop_front().iter().for_each(AbortHandle::abort);
         }
         let core = node.core();
-        let (acceptor, node, log_limit) = (acceptor.clone(), node.clone(), Arc::clone(&log_limit));
+        let acceptor = acceptor.clone();
+        let node = node.clone();
+        let log_limit = Arc::clone(&log_limit);
         let handshake = async move {
             let admitting = async { admit(&node, acceptor.accept(stream, address).await?).await };
             match timeout(CALL_TIMEOUT, admitting).await {
@@ -118,7 +121,8 @@ async fn decide(
         Err(Refusal::Closed) if !applicant.is_open => {}
         decision => return decision,
     }
-    let (credential, nonce) = (applicant.credential.clone(), applicant.nonce);
+    let credential = applicant.credential.clone();
+    let nonce = applicant.nonce;
     match node.run(Command::OpenInstance { credential: Some(credential), nonce, host: None }).await
     {
         Ok(_) | Err(CommandError::Refused(Refused::NoSuchCredential { .. })) => {
@@ -134,7 +138,9 @@ async fn look_up(
     node: &NodeHandle,
     applicant: &Applicant,
 ) -> Result<(Admission, Verifier), Refusal> {
-    let (name, nonce, wall_ms) = (applicant.credential.clone(), applicant.nonce, node.wall_ms());
+    let name = applicant.credential.clone();
+    let nonce = applicant.nonce;
+    let wall_ms = node.wall_ms();
     let query = move |replica: &Replica| {
         let credential = replica.state().credential(&name);
         let verifiers: Vec<_> = credential.iter().flat_map(|it| it.verifiers(wall_ms)).collect();
@@ -163,8 +169,10 @@ async fn run_link(
     credential_room: Arc<Semaphore>,
 ) {
     let Admission { instance, incarnation, timeout_factor, .. } = admission;
-    let ((sender, outbound), address) = (channel(), connection.address.clone());
-    let (verifier, sender) = (Some(verifier), LinkSender::Socket(sender));
+    let (sender, outbound) = channel();
+    let address = connection.address.clone();
+    let verifier = Some(verifier);
+    let sender = LinkSender::Socket(sender);
     let link = Arc::new(InstanceLink { instance, incarnation, verifier, address, sender });
     let report = |event| {
         if node.commands.pubsub.cast(ToPubSub::Instance(Arc::clone(&link), event)).is_err() {
@@ -173,7 +181,8 @@ async fn run_link(
     };
     let room = Arc::new(Semaphore::new(INSTANCE_INBOUND_BYTES_MAX));
     let receive = |body: Bytes| {
-        let (rooms, link) = ([&room, &credential_room].map(Arc::clone), &link);
+        let rooms = [&room, &credential_room].map(Arc::clone);
+        let link = &link;
         async move {
             let n_bytes =
                 u32::try_from(body.len().max(MESSAGE_BYTES_MIN)).expect("frames are limited");

@@ -274,7 +274,8 @@ async fn open_and_wire(options: NodeOptions) -> Result<RunningNode, StartError> 
     check_services(&options.services, options.node.into())?;
     let test_clock = options.can_skip_time.then(|| Arc::new(SkippingClock::start()));
     let clock = test_clock.clone().map_or::<Arc<dyn Clock>, _>(Arc::new(SystemClock), |it| it);
-    let (started, drain_timeout) = (clock.now(), options.drain_timeout);
+    let started = clock.now();
+    let drain_timeout = options.drain_timeout;
     descriptors::fill_reserves();
     let threads = NodeThreads::of_node(options.cluster.is_some());
     let threads = threads.map_err(|error| system("starting the node's threads", &error))?;
@@ -385,7 +386,8 @@ async fn connect(
     actors: &NodeActors,
     threads: &NodeThreads,
 ) -> Result<(), StartError> {
-    let (links, pubsub) = (Arc::clone(links), actors.pubsub.clone());
+    let links = Arc::clone(links);
+    let pubsub = actors.pubsub.clone();
     // This fails only if the node is stopping.
     let report = move |event| drop(pubsub.cast(ToPubSub::Link(event)));
     let pubsub_thread = threads.pubsub().clone();
@@ -585,7 +587,8 @@ fn open(options: &NodeOptions, clock: &dyn Clock) -> Result<OpenedNode, StartErr
 
 /// Compares the options with the stored membership, which wins.
 fn check_membership(options: &NodeOptions, replica: &ReplicaCore) -> Result<(), StartError> {
-    let (node, members) = (options.node, replica.members().into_keys().collect::<Vec<_>>());
+    let node = options.node;
+    let members = replica.members().into_keys().collect::<Vec<_>>();
     let configured = first_voters(options);
     let others: Vec<_> = members.iter().copied().filter(|member| *member != node).collect();
     if options.cluster.is_none() && members != configured {

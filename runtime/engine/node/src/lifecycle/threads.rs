@@ -27,7 +27,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 impl NodeThreads {
     /// With one core, a thread for the links would only cost wake-ups.
     pub(crate) fn of_node(has_peers: bool) -> io::Result<Self> {
-        let needs_thread = has_peers && 1 < n_cores();
+        let needs_thread = has_peers && n_cores() > 1;
         let links = needs_thread.then(|| SingleThread::start("tidings-links")).transpose()?;
         Self::start(PoolSizes::of_node(n_cores()), links)
     }

@@ -69,8 +69,10 @@ impl Relay {
         tell_instance: impl Fn(LinkEvent) + Send + 'static,
         tell_host: impl Fn(RelayedLink, RelayedEvent) + Send + 'static,
     ) {
-        let (tell_instance, tell_host) = (Box::new(tell_instance), Box::new(tell_host));
-        let (mut links, link) = (self.lock(), RelayedLink { process, number: 0 });
+        let tell_instance = Box::new(tell_instance);
+        let tell_host = Box::new(tell_host);
+        let mut links = self.lock();
+        let link = RelayedLink { process, number: 0 };
         links.hosted.insert(process, Hosted { tell_instance, tell_host, link, peer: None });
         self.link_all(&mut links);
     }
@@ -125,7 +127,7 @@ impl Relay {
         let window = links.windows.entry(from).or_default();
         window.received_bytes += event.n_bytes();
         if let Some(carrier) = &self.carrier
-            && MEMBER_RECEIVED_BYTES <= window.received_bytes
+            && window.received_bytes >= MEMBER_RECEIVED_BYTES
         {
             let n_bytes = mem::take(&mut window.received_bytes) as u64;
             carrier.send(from, Body::encoding(PeerMessage::RelayReceived { n_bytes }));
@@ -143,7 +145,8 @@ impl Relay {
         for hosted in hosted.values_mut().filter(|hosted| hosted.peer != *leader) {
             self.unlink(hosted, windows);
             if let Some(leader) = *leader {
-                (hosted.peer, hosted.link.number) = (Some(leader), hosted.link.number + 1);
+                hosted.peer = Some(leader);
+                hosted.link.number = hosted.link.number + 1;
                 (hosted.tell_instance)(LinkEvent::Up(leader));
                 self.send_to_leader(hosted, RelayedEvent::Open, windows);
             }

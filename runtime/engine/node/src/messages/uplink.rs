@@ -243,7 +243,7 @@ impl Uplink {
         let links = self.lock();
         let unreached = links.nodes.iter().filter(|node| !links.versions.contains_key(node));
         let unreached: Vec<_> = unreached.map(ToString::to_string).collect();
-        (UNREACHED_AFTER <= uptime && !unreached.is_empty() && links.problems.is_empty()).then(|| {
+        (uptime >= UNREACHED_AFTER && !unreached.is_empty() && links.problems.is_empty()).then(|| {
             format!(
                 "no address in TIDINGS_CONNECT has led to {}; this instance cannot work while one of these \
                  nodes leads, so the addresses must reach all nodes",
@@ -262,14 +262,16 @@ impl Uplink {
     /// Keeps a link to each node. Dropping the future breaks all links, as a crash does.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut rng = SplitMix::new(u128::from_le_bytes(self.nonce.get()) as u64);
-        let (mut tasks, mut later) = (JoinSet::new(), Instant::now());
+        let mut tasks = JoinSet::new();
+        let mut later = Instant::now();
         let mut redial_linked_at = Instant::now() + REDIAL_LINKED_AFTER;
         // The first dial should not wait for a second round.
         self.look_up_names(&mut tasks);
         let _ = timeout(REDIAL_SOON, async { while tasks.join_next().await.is_some() {} }).await;
         while !(self.lock().is_stopping || self.is_refused()) {
             while tasks.try_join_next().is_some() {}
-            let (now, has_leader) = (Instant::now(), self.has_leader.load(Ordering::Relaxed));
+            let now = Instant::now();
+            let has_leader = self.has_leader.load(Ordering::Relaxed);
             let redials_linked = !has_leader && redial_linked_at <= now;
             if has_leader || redials_linked {
                 redial_linked_at =
@@ -300,7 +302,8 @@ impl Uplink {
 
     fn look_up_names(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         for name in self.names.iter().filter(|&name| self.lock().resolving.insert(name.clone())) {
-            let (uplink, name) = (Arc::clone(self), name.clone());
+            let uplink = Arc::clone(self);
+            let name = name.clone();
             tasks.spawn(async move {
                 // The resolver of the system has timeouts of its own.
                 match uplink.dialer.resolve(name.clone()).await {
@@ -335,7 +338,7 @@ impl Uplink {
         let admitted = self.handshake(address).await;
         self.lock().dialling.retain(|dialled, n_dials| {
             *n_dials -= usize::from(*dialled == address);
-            0 < *n_dials
+            *n_dials > 0
         });
         match admitted {
             Ok(Some((claim, connection, timeout_factor))) => {
@@ -368,8 +371,8 @@ impl Uplink {
         if !self.lock().claimed.insert(greeting.node) {
             return Ok(None);
         }
-        let (claim, secret) =
-            (Claim(self, greeting.node), self.secret.read().map_err(io::Error::other)?);
+        let claim = Claim(self, greeting.node);
+        let secret = self.secret.read().map_err(io::Error::other)?;
         let applying = apply(&mut connection, &secret, self.nonce, own_cluster.is_some());
         let admission = match timeout(CALL_TIMEOUT, applying).await.map_err(io::Error::from)? {
             Err(HandshakeError::Refused(refusal)) if refusal.is_final() => {
@@ -395,8 +398,8 @@ impl Uplink {
         let mut links = self.lock();
         if !is_other_cluster || !links.up.is_empty() {
             links.other_cluster_since = None;
-        } else if OTHER_CLUSTER_AFTER
-            <= links.other_cluster_since.get_or_insert_with(Instant::now).elapsed()
+        } else if links.other_cluster_since.get_or_insert_with(Instant::now).elapsed()
+            >= OTHER_CLUSTER_AFTER
         {
             self.refused.send_replace(Some(Refusal::OtherCluster));
         }
@@ -416,7 +419,8 @@ impl Uplink {
         connection: Connection,
         silent_max: Duration,
     ) {
-        let (actor, (sender, outbound)) = (wait_for_value(&self.actor).await, channel());
+        let actor = wait_for_value(&self.actor).await;
+        let (sender, outbound) = channel();
         {
             let mut links = self.lock();
             if links.is_stopping {
@@ -444,7 +448,8 @@ impl Uplink {
     }
 
     fn note_problem(&self, address: String, problem: &dyn fmt::Display) {
-        let (mut links, problem) = (self.lock(), problem.to_string());
+        let mut links = self.lock();
+        let problem = problem.to_string();
         if !links.is_stopping && self.log_limit.is_due(format!("{address} {problem}")) {
             warn!(address, problem, "no link to a node; dialling again");
         }

@@ -118,12 +118,10 @@ impl WorkerInbox {
         now: Duration,
         fail: impl Fn(&Delivery, FailureClass) -> DeliveryResult,
     ) -> ReturnedWork {
-        let (mut culprit, mut key_hashes) = (None, Vec::new());
+        let mut culprit = None;
+        let mut key_hashes = Vec::new();
         let report = self.shared.vacate(|batches, has_timed_out| {
-            let class = match has_timed_out {
-                true => FailureClass::Timeout,
-                false => FailureClass::Panic,
-            };
+            let class = if has_timed_out { FailureClass::Timeout } else { FailureClass::Panic };
             let fail = |delivery: &Delivery| {
                 culprit.get_or_insert_with(|| delivery.clone());
                 key_hashes.push(delivery.event.key_hash);
@@ -164,7 +162,8 @@ mod tests {
         });
         let records = builder.finish(TopicId::new(1), ProducerId::NONE, Sequence::new(0));
         let event = Records::parse(records).unwrap().events().next().unwrap().unwrap();
-        let (topic, offset) = (TopicId::new(1), Offset::new(0));
+        let topic = TopicId::new(1);
+        let offset = Offset::new(0);
         Delivery {
             topic,
             offset,

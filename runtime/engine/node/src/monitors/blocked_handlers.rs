@@ -50,7 +50,8 @@ impl BlockedHandlerMonitor {
 
     /// Runs until the node is dropped. Each blocked handler is reported once.
     pub(crate) async fn run(mut self) {
-        let (mut probe, mut unanswered) = (None, Duration::ZERO);
+        let mut probe = None;
+        let mut unanswered = Duration::ZERO;
         while let Some(shared) = self.shared.upgrade() {
             // The monitor counts checks instead of reading the clock, because a process that was
             // suspended has no blocked handlers.
@@ -73,12 +74,14 @@ impl BlockedHandlerMonitor {
         let mut polls = shared.registry.read(|services| polls(services, now));
         // Threads that start handlers are busy, and not blocked.
         let silent = polls.iter().map(|poll| poll.duration).fold(unanswered, Duration::min);
-        polls.retain(|poll| HANDLER_BLOCKED_AFTER <= poll.duration);
+        polls.retain(|poll| poll.duration >= HANDLER_BLOCKED_AFTER);
         polls.sort_by_key(|poll| std::cmp::Reverse(poll.duration));
-        let (mut groups, earlier) = (BTreeMap::new(), std::mem::take(&mut self.reported));
+        let mut groups = BTreeMap::new();
+        let earlier = std::mem::take(&mut self.reported);
         for Poll { group, group_id, worker, n_workers, inbox, duration } in polls {
             let running = inbox.with_batches(|batches| batches.running().cloned());
-            let (id, since) = ((group.clone(), worker.clone()), now.saturating_sub(duration));
+            let id = (group.clone(), worker.clone());
+            let since = now.saturating_sub(duration);
             if earlier.get(&id) != Some(&since) {
                 warn!(
                     group = group.as_str(),
@@ -92,7 +95,8 @@ impl BlockedHandlerMonitor {
             }
             self.reported.insert(id, since);
             let Some((running, policy)) = running.zip(self.policies.get(&group)) else { continue };
-            let (topic, event) = (running.delivery.topic, &running.delivery.event);
+            let topic = running.delivery.topic;
+            let event = &running.delivery.event;
             let overdue = now
                 .saturating_sub(running.since)
                 .saturating_sub(policy(&shared.topic_text(topic), event.kind()).timeout);
@@ -109,7 +113,8 @@ impl BlockedHandlerMonitor {
                 is_overdue: false,
                 all_overdue: Duration::MAX,
             });
-            let (offset, n_crashes) = (running.delivery.offset, running.delivery.n_crashes);
+            let offset = running.delivery.offset;
+            let n_crashes = running.delivery.n_crashes;
             workers.events.extend(group_id.map(|group| PoisonEvent {
                 group,
                 topic,
@@ -118,7 +123,7 @@ impl BlockedHandlerMonitor {
             }));
             workers.n_blocked += 1;
             workers.are_all = workers.n_blocked == n_workers;
-            workers.is_overdue |= HANDLER_BLOCKED_AFTER <= overdue;
+            workers.is_overdue |= overdue >= HANDLER_BLOCKED_AFTER;
             workers.all_overdue = workers.all_overdue.min(overdue);
         }
         Blockage { silent, groups }

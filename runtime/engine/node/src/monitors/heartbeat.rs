@@ -50,7 +50,8 @@ pub(crate) async fn send(
 
 /// Returns whether there are such nodes. Operators see the warning as the last error of the instance.
 fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
-    let (uplink, uptime) = (instance.shared.uplink.as_ref(), instance.reports().uptime());
+    let uplink = instance.shared.uplink.as_ref();
+    let uptime = instance.reports().uptime();
     let Some(warning) = uplink.and_then(|it| it.unreached_nodes(uptime)) else { return false };
     warn!("{warning}");
     instance.shared.note_error(warning);
@@ -58,7 +59,8 @@ fn warn_of_unreached_nodes(instance: &NodeHandle) -> bool {
 }
 
 pub(crate) fn report(instance: &NodeHandle, program: Program) -> InstanceReport {
-    let (shared, reports) = (&instance.shared, instance.reports());
+    let shared = &instance.shared;
+    let reports = instance.reports();
     InstanceReport {
         program,
         started_ms: instance.wall_ms().saturating_sub(millis(reports.uptime())),

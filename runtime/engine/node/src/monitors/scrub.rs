@@ -24,7 +24,8 @@ const STORE_STEP_BYTES: u64 = 4 << 20;
 
 /// Begins a pass over all files whenever the last pass is `interval` ago. It ends with the node's threads.
 pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
-    let (reader, mut has_failed) = (node.shared.storage().reader.clone(), false);
+    let reader = node.shared.storage().reader.clone();
+    let mut has_failed = false;
     check_inventory(&node, &reader).await;
     loop {
         sleep(CHECK_INTERVAL.min(interval)).await;
@@ -39,7 +40,8 @@ pub(crate) async fn scrub(node: NodeHandle, interval: Duration) {
 
 /// Looks for missing and foreign files. The log remembers them as damage, and other errors can wait for the next check.
 async fn check_inventory(node: &NodeHandle, reader: &Reader) {
-    let (log, store) = (reader.clone(), node.store());
+    let log = reader.clone();
+    let store = node.store();
     let _ = node.core().spawn_blocking(move || (log.check_inventory(), store.check_file())).await;
     check_retained(node, reader).await;
 }

@@ -16,15 +16,17 @@ const STUCK_CHECKS: u32 = 3;
 
 /// Sends empty tasks to the `watched` runtime until it is cancelled. It must run on another runtime.
 pub(crate) async fn hand_over_while_stuck(node: NodeHandle, watched: Handle) {
-    let (mut task, mut n_checks) = (watched.spawn(async {}), 0);
+    let mut task = watched.spawn(async {});
+    let mut n_checks = 0;
     loop {
         sleep(CHECK_INTERVAL).await;
         if task.is_finished() {
-            (task, n_checks) = (watched.spawn(async {}), 0);
+            task = watched.spawn(async {});
+            n_checks = 0;
         } else if node.is_leader() {
             n_checks += 1;
         }
-        if STUCK_CHECKS <= n_checks
+        if n_checks >= STUCK_CHECKS
             && let Ok(Some(successor)) = node.commands.inspect_replica(|it| it.successor(&[])).await
         {
             warn!(%successor, "the threads for instances and HTTP are stuck; handing over leadership");
@@ -46,7 +48,8 @@ mod tests {
     /// No thread drives the stuck runtime.
     #[tokio::test(start_paused = true)]
     async fn only_a_leader_with_stuck_threads_hands_over() {
-        let (network, mut nodes) = (TestNetwork::new(3), Vec::new());
+        let network = TestNetwork::new(3);
+        let mut nodes = Vec::new();
         for node in [1, 2, 3].map(NodeId::new) {
             let options =
                 TestOptions { node, network: Some(network.clone()), ..TestOptions::default() };
@@ -54,7 +57,8 @@ mod tests {
         }
         sleep(10 * CHECK_INTERVAL).await;
         let leader = || nodes.iter().map(|it| &it.handle).find(|it| it.is_leader()).unwrap();
-        let (first, stuck) = (leader(), Builder::new_current_thread().build().unwrap());
+        let first = leader();
+        let stuck = Builder::new_current_thread().build().unwrap();
         for (watched, stays) in [(Handle::current(), true), (stuck.handle().clone(), false)] {
             let _ =
                 timeout(5 * CHECK_INTERVAL, hand_over_while_stuck(first.clone(), watched)).await;

@@ -72,7 +72,7 @@ impl WorkerParts {
         if let Some(running) = batches.running() {
             // A possible poison event is alone in its batch. Its report starts the next such event, which may crash
             // the process before this thread runs again.
-            if 0 < running.delivery.n_crashes {
+            if running.delivery.n_crashes > 0 {
                 self.slot.clear();
             }
             self.decode_failures.record(&running.delivery.event, &result, &*self.clock);
@@ -249,7 +249,8 @@ impl WorkerEvents {
     }
 
     fn start_span(&mut self, delivery: &mut Delivery) {
-        let (WorkerParts { publisher, slot, .. }, topic) = (&self.parts, delivery.topic);
+        let WorkerParts { publisher, slot, .. } = &self.parts;
+        let topic = delivery.topic;
         let names = || {
             let topic = publisher.topic_name(topic).map(|name| name.shown().to_owned());
             (publisher.group_name(slot.group), topic.unwrap_or_default())
@@ -309,7 +310,7 @@ impl WorkerEvents {
         message: String,
     ) -> DeliveryResult {
         let class = FailureClass::RetryIn;
-        if self.parts.policy_of(delivery).wait_limit <= delivery.failing_for {
+        if delivery.failing_for >= self.parts.policy_of(delivery).wait_limit {
             return self.parts.stop_retrying(delivery, (DeadReason::WaitedTooLong, class), message);
         }
         DeliveryResult::Retry { after: after.clamp(RETRY_IN_MIN, RETRY_IN_MAX), class, message }

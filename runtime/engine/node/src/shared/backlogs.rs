@@ -36,7 +36,7 @@ impl Backlogs {
                 return Some((group, backlog.clone()));
             }
             let backlog = process.backlog(group)?;
-            if CHEAP_EVENTS_MAX < backlog.n_events {
+            if backlog.n_events > CHEAP_EVENTS_MAX {
                 large.insert(group, (now, backlog.clone()));
             }
             Some((group, backlog))

@@ -53,13 +53,13 @@ impl Blockage {
     }
 
     pub(crate) fn is_blocked(&self, group: &GroupName) -> bool {
-        SERVICES_SILENT_MAX <= self.blocked_for(group)
+        self.blocked_for(group) >= SERVICES_SILENT_MAX
     }
 
     /// This condition becomes true seconds before [`Self::is_blocked`], so two nodes that block at
     /// the same time never rely on each other.
     pub(crate) fn is_stalling(&self, group: &GroupName) -> bool {
-        HANDLER_BLOCKED_AFTER <= self.silent
+        self.silent >= HANDLER_BLOCKED_AFTER
             || self.groups.get(group).is_some_and(|workers| workers.are_all)
     }
 
@@ -147,7 +147,8 @@ mod tests {
             let groups = [(GroupName::new("mail").unwrap(), workers)].into();
             Blockage { silent, groups }.hang().is_some()
         };
-        let (short, long) = (SERVICE_HANGS_AFTER / 2, SERVICE_HANGS_AFTER);
+        let short = SERVICE_HANGS_AFTER / 2;
+        let long = SERVICE_HANGS_AFTER;
         assert!(hangs(short, true, long) && hangs(long, false, long));
         assert!(!hangs(short, false, long) && !hangs(long, true, short));
     }

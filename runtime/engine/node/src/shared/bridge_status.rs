@@ -74,7 +74,9 @@ impl BridgeStatus {
     /// This node leaves the copying to another node, so its own state no longer describes the bridge.
     pub fn stand_by(&self, wall_ms: u64) {
         let mut report = self.lock();
-        (report.info.lag, report.has_succeeded, report.is_recurring) = (None, false, false);
+        report.info.lag = None;
+        report.has_succeeded = false;
+        report.is_recurring = false;
         report.has_caught_up = false;
         report.set_state("idle", wall_ms);
     }
@@ -87,7 +89,8 @@ impl BridgeStatus {
         }
         let has_recurred = wall_ms < report.recurs_until_ms;
         report.is_recurring = has_recurred && (report.is_recurring || report.has_succeeded);
-        (report.recurs_until_ms, report.has_succeeded) = (wall_ms + RECURRENCE_MS, false);
+        report.recurs_until_ms = wall_ms + RECURRENCE_MS;
+        report.has_succeeded = false;
         report.info.lag = None;
         report.has_caught_up = false;
         report.set_error(reason, wall_ms);
@@ -149,7 +152,7 @@ impl BridgeStatus {
         let is_new = |&(at, _): &(u64, u64)| at + RATE_INTERVAL_MS <= wall_ms;
         if report.samples.back().is_none_or(is_new) {
             report.samples.push_back((wall_ms, copied - n_events));
-            if RATE_SAMPLES < report.samples.len() {
+            if report.samples.len() > RATE_SAMPLES {
                 report.samples.pop_front();
             }
         }

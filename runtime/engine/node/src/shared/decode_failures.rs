@@ -54,7 +54,7 @@ impl DecodeFailures {
         types
             .values()
             .map(|(failures, _)| failures)
-            .filter(|it| EVENTS_MIN <= it.events)
+            .filter(|it| it.events >= EVENTS_MIN)
             .cloned()
             .collect()
     }
@@ -83,7 +83,8 @@ fn add(types: &mut Types, event: &Event, error: &str, wall_ms: u64) {
         types.remove(&rarest.unwrap_or_default());
     }
     let (failures, key_hash) = types.entry(kind.to_owned()).or_insert_with(|| {
-        let (kind, since) = (kind.to_owned(), time_text(wall_ms));
+        let kind = kind.to_owned();
+        let since = time_text(wall_ms);
         (UndecodableInfo { kind, since, ..UndecodableInfo::default() }, 0)
     });
     failures.events += 1;

@@ -19,7 +19,7 @@ impl<K: Ord> KeyedSemaphore<K> {
         let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         semaphores.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
             let semaphore = Arc::new(Semaphore::new(n_permits));
-            semaphores.retain(|_, it| 0 < it.strong_count());
+            semaphores.retain(|_, it| it.strong_count() > 0);
             semaphores.insert(key, Arc::downgrade(&semaphore));
             semaphore
         })

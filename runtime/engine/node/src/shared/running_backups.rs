@@ -45,7 +45,9 @@ mod tests {
 
     #[test]
     fn backup_needs_the_entries_after_its_state_until_it_is_silent() {
-        let (backups, index, at) = (RunningBackups::default(), LogIndex::new, Duration::from_secs);
+        let backups = RunningBackups::default();
+        let index = LogIndex::new;
+        let at = Duration::from_secs;
         assert!(!backups.need(index(8), at(0)));
         backups.begin(index(7), at(0));
         backups.begin(index(9), at(1));

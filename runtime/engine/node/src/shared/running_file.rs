@@ -70,7 +70,7 @@ impl RunningFile {
     /// The process is stopping. If it is killed now, as at the end of a grace period, no event is the cause.
     pub(crate) fn blame_no_event(&self) {
         // Before the first batch, the file may still have the events of the last process.
-        if let Some(file) = self.file.as_ref().filter(|_| 0 < self.n_bytes.load(Ordering::Relaxed))
+        if let Some(file) = self.file.as_ref().filter(|_| self.n_bytes.load(Ordering::Relaxed) > 0)
             && let Err(error) = file.write_all_at(&[0; MAGIC.len()], 0)
         {
             self.failed(&error);
@@ -255,7 +255,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = Arc::new(RunningFile::open(folder.path()).unwrap().0);
         file.reset();
-        let (group, topic, mut note) = (GroupId::new(5), TopicId::new(7), Vec::new());
+        let group = GroupId::new(5);
+        let topic = TopicId::new(7);
+        let mut note = Vec::new();
         let event = |offset, n_crashes| PoisonEvent {
             group,
             topic,

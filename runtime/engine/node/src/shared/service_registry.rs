@@ -109,7 +109,9 @@ pub(crate) struct ServiceStatus {
 impl ServiceStatus {
     /// A service that has not joined its group yet.
     pub(crate) fn starting(n_workers: u32, strategy: Strategy, now: Duration) -> Self {
-        let (state, since, reason) = (ServiceState::Starting, now, None);
+        let state = ServiceState::Starting;
+        let since = now;
+        let reason = None;
         Self {
             state,
             since,
@@ -164,7 +166,8 @@ impl ServiceStatus {
 
     pub(crate) fn set_state(&mut self, state: ServiceState, now: Duration) {
         if self.state != state {
-            (self.state, self.since) = (state, now);
+            self.state = state;
+            self.since = now;
         }
     }
 }

@@ -111,8 +111,8 @@ impl Reservation {
     /// If all reservations of the credential together would exceed its share. The refusal is noted for operators.
     pub fn grow(&mut self, n_added: usize) -> Result<(), ShareExceeded> {
         let Inner { n_held, n_held_by_all, refusals, .. } = &mut *self.shares.lock();
-        let (share, n_own) =
-            (self.account.1, n_held.get(&self.account).copied().unwrap_or_default());
+        let share = self.account.1;
+        let n_own = n_held.get(&self.account).copied().unwrap_or_default();
         let n_all = n_held_by_all.entry(share).or_default();
         let usage = Usage { n_own, n_others: *n_all - n_own };
         share.check(self.capacity, usage, n_added).inspect_err(|&exceeded| {
@@ -145,7 +145,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_allowance_of_audit_records_returns_slowly_and_cannot_be_saved_up() {
-        let (shares, bob) = (Shares::default(), CredentialName::new("bob").unwrap());
+        let shares = Shares::default();
+        let bob = CredentialName::new("bob").unwrap();
         let day = Duration::from_secs(24 * 3_600);
         for (waited, n_bytes) in
             [(day, AUDIT_BYTES_MAX), (day, 1_080_000), (day * 200, AUDIT_BYTES_MAX)]

@@ -50,7 +50,7 @@ impl Shortages {
         let mut n_checks_left = self.lock();
         n_checks_left.retain(|_, n_left| {
             *n_left -= 1;
-            0 < *n_left
+            *n_left > 0
         });
         for (resource, count) in counts {
             let before = std::mem::replace(count, resource.n_shortages());
@@ -86,7 +86,7 @@ impl BlockingPool {
     fn check(&mut self) {
         if let Some((_, n_checks)) = self.waiting.as_mut().filter(|(task, _)| !task.is_finished()) {
             *n_checks += 1;
-            if WAITING_CHECKS <= *n_checks {
+            if *n_checks >= WAITING_CHECKS {
                 Resource::BlockingThreads.note_shortage();
             }
             return;

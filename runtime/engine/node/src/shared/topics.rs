@@ -95,7 +95,8 @@ impl TopicTable {
         let ids: BTreeMap<_, _> = topics.collect();
         let names = ids.iter().map(|(name, &id)| (id, name.clone())).collect();
         let mut inner = self.inner.write().unwrap_or_else(PoisonError::into_inner);
-        (inner.ids, inner.names) = (ids, names);
+        inner.ids = ids;
+        inner.names = names;
     }
 
     pub(crate) fn remove(&self, id: TopicId) {

@@ -213,8 +213,10 @@ impl Tracing {
 
 /// Whether a span continues the unsampled trace of its parent, and adds nothing that a later span needs to know.
 fn continues_unsampled_trace(context: &Context, parent: &Context) -> bool {
-    let (span, parent) = (context.span(), parent.span());
-    let (own, inherited) = (span.span_context(), parent.span_context());
+    let span = context.span();
+    let parent = parent.span();
+    let own = span.span_context();
+    let inherited = parent.span_context();
     !span.is_recording()
         && inherited.is_valid()
         && !inherited.is_sampled()
@@ -277,7 +279,8 @@ impl PublishSpans {
     }
 
     fn start_with(tracing: &Tracing, topic: &dyn Fn() -> String, events: &[NewEvent<'_>]) -> Self {
-        let (current, mut open) = (Context::current(), Vec::new());
+        let current = Context::current();
+        let mut open = Vec::new();
         let start = |event: &NewEvent<'_>| {
             tracing.skip_unsampled(&current, event.headers).unwrap_or_else(|| {
                 let parent = tracing.extract(current.clone(), event.headers);
@@ -313,7 +316,7 @@ fn has_room(events: &[NewEvent<'_>], headers: &[TracedHeaders]) -> bool {
     let mut n_bytes = section_bytes(events);
     for (event, headers) in events.iter().zip(headers) {
         let traced = headers.apply(event);
-        if HEADERS_BYTES_MAX < traced.headers.len() || EVENT_BYTES_MAX < traced.encoded_bytes() {
+        if traced.headers.len() > HEADERS_BYTES_MAX || traced.encoded_bytes() > EVENT_BYTES_MAX {
             return false;
         }
         n_bytes = n_bytes + traced.headers.len() - event.headers.len();

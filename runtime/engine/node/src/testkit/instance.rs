@@ -55,9 +55,12 @@ impl TestInstanceCore {
         network: &TestNetwork,
         options: InstanceOptions,
     ) -> Result<Self, StartError> {
-        let (clock, runtime, cut) = (RuntimeClock::start(), Handle::current(), Arc::default());
+        let clock = RuntimeClock::start();
+        let runtime = Handle::current();
+        let cut = Arc::default();
         clock.set_wall_clock(difference_ms(network.wall_ms(), clock.wall_ms()));
-        let (core, pubsub_thread) = (runtime.clone(), runtime.clone());
+        let core = runtime.clone();
+        let pubsub_thread = runtime.clone();
         let place =
             Place { clock: Arc::new(clock), core, pubsub_thread, services_runtime: runtime };
         let dialer = TestDialer { network: network.clone(), cut: Arc::clone(&cut) };
@@ -145,8 +148,10 @@ impl Dialer for TestDialer {
         let Some(node) = self.network.handle(id).filter(|_| !is_cut) else {
             return Box::pin(ready(Err(io::ErrorKind::HostUnreachable.into())));
         };
-        let ((client, near), (server, far)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
-        let ((from_client, to_client), (from_server, to_server)) = (split(near), split(far));
+        let (client, near) = duplex(BUFFER_BYTES);
+        let (server, far) = duplex(BUFFER_BYTES);
+        let (from_client, to_client) = split(near);
+        let (from_server, to_server) = split(far);
         let core = node.core().clone();
         core.spawn(self.clone().relay(id, from_client, to_server));
         core.spawn(self.clone().relay(id, from_server, to_client));

@@ -73,7 +73,8 @@ impl TestNetwork {
     }
 
     pub(crate) fn join(&self, handle: NodeHandle) {
-        let (mut state, node) = (self.lock(), handle.id());
+        let mut state = self.lock();
+        let node = handle.id();
         state.known.insert(node);
         state.running.insert(node, handle);
         state.report(node, LinkEvent::Up);

@@ -154,7 +154,8 @@ impl ClockAgreement {
         let mut high = difference_ms(system_ms, millis(asked)).saturating_add(1);
         // A slow answer says little. It must not replace a more precise answer that it agrees with.
         if let Some(known) = self.peers.get(&peer).filter(|it| it.low <= high && low <= it.high) {
-            (low, high) = (low.max(known.low), high.min(known.high));
+            low = low.max(known.low);
+            high = high.min(known.high);
         }
         let correction_ms = difference_ms(agreed_ms, system_ms);
         self.peers.insert(peer, PeerClock { low, high, correction_ms, evidence });
@@ -192,7 +193,8 @@ impl ClockAgreement {
         }
         self.jumped_at = None;
         if let Some(peer) = self.peers.values().find(|peer| self.evidence < peer.evidence) {
-            (self.origin, self.evidence) = (peer.agreed_origin(own), peer.evidence);
+            self.origin = peer.agreed_origin(own);
+            self.evidence = peer.evidence;
         } else if self.evidence == Evidence::None {
             // The earlier clock releases no stored event early. But it is wrong if it is behind the log.
             let log = StepTime { wall_ms: newest_stored_ms.unwrap_or_default(), ..system };
@@ -213,16 +215,18 @@ impl ClockAgreement {
                 && peer.agreed_origin(origin_of(system)).abs_diff(median) <= TOLERANCE_MS
         });
         let is_jump =
-            PRECISION_MS < median.abs_diff(self.origin) && evidence <= self.evidence && !is_in_use;
+            median.abs_diff(self.origin) > PRECISION_MS && evidence <= self.evidence && !is_in_use;
         if is_jump {
             // Another jump has its own wait.
-            self.jumped_at.take_if(|(_, to)| TOLERANCE_MS < to.abs_diff(median));
+            self.jumped_at.take_if(|(_, to)| to.abs_diff(median) > TOLERANCE_MS);
             let (since, _) = *self.jumped_at.get_or_insert((system.mono, median));
             if system.mono < since + JUMP_WAIT {
                 return;
             }
         }
-        (self.origin, self.evidence, self.jumped_at) = (median, self.evidence.max(evidence), None);
+        self.origin = median;
+        self.evidence = self.evidence.max(evidence);
+        self.jumped_at = None;
     }
 }
 
@@ -332,7 +336,8 @@ mod tests {
     #[test]
     fn slow_answer_does_not_replace_a_quick_one() {
         let mut world = World::new(&[HOUR_MS, 0, 0]);
-        let (asked, now) = (world.mono, world.mono + Duration::from_secs(20));
+        let asked = world.mono;
+        let now = world.mono + Duration::from_secs(20);
         let system_ms = system(asked, 0).wall_ms;
         let reading =
             ClockReading { system_ms, agreed_ms: system_ms, evidence: Evidence::Majority };

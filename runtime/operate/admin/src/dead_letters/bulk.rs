@@ -117,10 +117,12 @@ impl Admin {
         group: &GroupName,
         selection: DeadLetterSelection,
     ) -> Result<u32, FindError> {
-        let (mut n_done, mut cursor) = (0, None);
+        let mut n_done = 0;
+        let mut cursor = None;
         loop {
             let step = self.bulk_step(action, group, selection.clone(), cursor, u32::MAX).await?;
-            (n_done, cursor) = (n_done + step.n_done, step.next);
+            n_done = n_done + step.n_done;
+            cursor = step.next;
             if cursor.is_none() {
                 return Ok(n_done);
             }
@@ -140,9 +142,11 @@ impl Admin {
         cursor: Option<BulkCursor>,
         n_max: u32,
     ) -> Result<BulkStep, FindError> {
-        let (group, deadline) = (self.find_group(group).await?.id, self.node.now() + STEP_MAX);
+        let group = self.find_group(group).await?.id;
+        let deadline = self.node.now() + STEP_MAX;
         if cursor.is_some_and(|cursor| cursor.cluster != self.cluster_hash()) {
-            let (what, cluster) = ("the cursor".to_owned(), self.node.cluster_id());
+            let what = "the cursor".to_owned();
+            let cluster = self.node.cluster_id();
             return Err(FindError::OtherHistory { what, cluster, start: None });
         }
         let everything = DeadLetterFilter::default();
@@ -162,12 +166,12 @@ impl Admin {
             step = match self.work_on_chunk(&work, step).await {
                 Ok(step) => step,
                 // The caller must learn of the work that is done. Its next step gets the error.
-                Err(error) if 0 < step.n_done && error.retry() != RetryClass::Unknown => {
+                Err(error) if step.n_done > 0 && error.retry() != RetryClass::Unknown => {
                     return Ok(step);
                 }
                 Err(error) => return Err(error),
             };
-            if step.next.is_none() || n_max <= step.n_done || deadline <= self.node.now() {
+            if step.next.is_none() || step.n_done >= n_max || deadline <= self.node.now() {
                 return Ok(step);
             }
         }
@@ -255,7 +259,8 @@ impl fmt::Display for BulkCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}", self.began_ms, self.cluster, self.cut_off.get())?;
         let Some(DeadLetterKey { topic, position, offset }) = self.after else { return Ok(()) };
-        let (partition, position) = (position.partition, position.offset.get());
+        let partition = position.partition;
+        let position = position.offset.get();
         write!(f, "-{}-{partition}-{position}-{}", topic.get(), offset.get())
     }
 }

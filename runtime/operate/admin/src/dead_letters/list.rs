@@ -47,7 +47,7 @@ struct Search {
 
 impl Search {
     const fn is_full(&self) -> bool {
-        self.n_max <= self.page.dead_letters.len() || PAGE_BYTES <= self.n_bytes
+        self.page.dead_letters.len() >= self.n_max || self.n_bytes >= PAGE_BYTES
     }
 }
 
@@ -62,7 +62,8 @@ impl Admin {
     ) -> Result<Vec<DeadLetterInfo>, FindError> {
         let mut found = Vec::new();
         for group in self.groups_with_dead_letters(group).await? {
-            let (scope, mut after) = (self.scope_of(group.id, None).await?, None);
+            let scope = self.scope_of(group.id, None).await?;
+            let mut after = None;
             loop {
                 let chunk = self.read_chunk(group.id, &scope, after).await?;
                 let rows = chunk.rows.into_iter();
@@ -112,7 +113,7 @@ impl Admin {
             }
         }
         let Search { mut page, passed, .. } = search;
-        let passed = passed.filter(|_| 0 < page.n_more || page.has_uncounted);
+        let passed = passed.filter(|_| page.n_more > 0 || page.has_uncounted);
         page.next = passed.map(|key| (self.reader.topic_text(key.topic), key.position));
         if is_counted && page.has_uncounted {
             let n_all: usize = groups.iter().map(|group| group.n_dead).sum();
@@ -165,7 +166,7 @@ impl Admin {
             Some(name) => vec![self.find_group(name).await?],
             None => self.group_views().await?,
         };
-        groups.retain(|group| 0 < group.n_dead);
+        groups.retain(|group| group.n_dead > 0);
         Ok(groups)
     }
 }

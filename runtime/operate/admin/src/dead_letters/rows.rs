@@ -149,9 +149,10 @@ fn read_positions(
     after: Option<DeadLetterKey>,
 ) -> Result<Chunk, ReadError> {
     let start = after.map_or(Unbounded, |key| Excluded((key.topic, key.position)));
-    let (mut chunk, mut n_bytes) = (Chunk::default(), 0);
+    let mut chunk = Chunk::default();
+    let mut n_bytes = 0;
     for (idx, &(topic, position)) in positions.range((start, Unbounded)).enumerate() {
-        if CHUNK_ROWS_MAX <= chunk.rows.len() || CHUNK_BYTES as u64 <= n_bytes {
+        if chunk.rows.len() >= CHUNK_ROWS_MAX || n_bytes >= CHUNK_BYTES as u64 {
             chunk.next = chunk.rows.last().map(DeadLetterRow::key);
             break;
         }

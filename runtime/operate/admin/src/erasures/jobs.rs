@@ -40,7 +40,8 @@ impl Admin {
             None => self.start_job(Eraser::new(Arc::clone(self), request).await?)?,
         };
         let Ok(ended) = timeout(ANSWER_WITHIN, result.wait_for(Option::is_some)).await else {
-            let (searched, dry_run) = (n_searched.load(Ordering::Relaxed), request.dry_run);
+            let searched = n_searched.load(Ordering::Relaxed);
+            let dry_run = request.dry_run;
             return Ok(EraseInfo {
                 cursor: Some(cursor),
                 searched,
@@ -61,16 +62,19 @@ impl Admin {
 
     fn start_job(self: &Arc<Self>, eraser: Eraser) -> Result<(String, Job), EraseError> {
         let mut jobs = lock(&self.erasure_jobs);
-        if JOBS_MAX <= jobs.open.len() {
+        if jobs.open.len() >= JOBS_MAX {
             return Err(EraseError::Busy { n_running: JOBS_MAX });
         }
         jobs.n_started += 1;
         let cursor = format!("{}-{}-{}", self.node.id(), self.node.wall_ms(), jobs.n_started);
-        let (eraser, (sender, result)) = (Arc::new(eraser), watch::channel(None));
-        let (request, n_searched) = (Arc::clone(&eraser.request), Arc::clone(&eraser.n_searched));
+        let eraser = Arc::new(eraser);
+        let (sender, result) = watch::channel(None);
+        let request = Arc::clone(&eraser.request);
+        let n_searched = Arc::clone(&eraser.n_searched);
         let job = Job { request, n_searched, result, asked_at: self.node.now() };
         jobs.open.insert(cursor.clone(), job.clone());
-        let (admin, own) = (Arc::clone(self), cursor.clone());
+        let admin = Arc::clone(self);
+        let own = cursor.clone();
         self.node.core().spawn(async move {
             // An erasure that has begun is finished also without its caller.
             tokio::select! {

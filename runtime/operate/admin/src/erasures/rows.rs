@@ -86,7 +86,8 @@ impl Eraser {
                 usize::from(!row.state.is_empty()),
             );
             self.count(Found::in_group(DataKind::Timers, group), row.timers.len());
-            let (this, edit) = (Arc::clone(self), StateEdit { key, state: None });
+            let this = Arc::clone(self);
+            let edit = StateEdit { key, state: None };
             self.start(&mut removals, async move {
                 this.insist(|| this.admin.control.edit_state(group, edit.clone())).await.map(drop)
             });

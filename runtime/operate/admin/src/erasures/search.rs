@@ -53,13 +53,14 @@ impl BacklogSearch {
             for read in group
                 .subscriptions
                 .iter()
-                .filter(|it| 0 < it.lag && eraser.scope.has_topic(it.topic))
+                .filter(|it| it.lag > 0 && eraser.scope.has_topic(it.topic))
             {
                 backlogs.entry(read.topic).or_default().push((group.id, read.lag));
             }
         }
         let lag_max = backlogs.values().flatten().map(|&(_, lag)| lag).max().unwrap_or_default();
-        let (mut unhandled, mut reach) = (state.redriven_in(&eraser.scope), 0);
+        let mut unhandled = state.redriven_in(&eraser.scope);
+        let mut reach = 0;
         loop {
             reach += DELIVERY_REACH;
             for (&topic, groups) in &backlogs {
@@ -74,7 +75,7 @@ impl BacklogSearch {
                     unhandled.extend(offsets.map(|&offset| (group, topic, offset)));
                 }
             }
-            if eraser.request.discard_unhandled || !unhandled.is_empty() || lag_max <= reach {
+            if eraser.request.discard_unhandled || !unhandled.is_empty() || reach >= lag_max {
                 return Ok(unhandled);
             }
         }
@@ -139,7 +140,7 @@ fn first_unsettled(
     let ranges = state.unsettled(group, topic).into_iter().flatten().map_while(|range| {
         let n_events = n_max.min(range.len.into());
         n_max -= n_events;
-        (0 < n_events).then(|| range.start..range.start.plus(n_events))
+        (n_events > 0).then(|| range.start..range.start.plus(n_events))
     });
     ranges.collect()
 }
@@ -154,7 +155,8 @@ fn first_from(ranges: &mut &[Range<Offset>], from: Offset) -> Option<Offset> {
 
 /// The offsets that are `wanted` and not `known`.
 fn difference(mut wanted: &[Range<Offset>], mut known: &[Range<Offset>]) -> Ranges {
-    let (mut rest, mut next) = (Ranges::new(), Offset::ZERO);
+    let mut rest = Ranges::new();
+    let mut next = Offset::ZERO;
     while let Some(start) = first_from(&mut wanted, next)
         && let Some(range) = wanted.first()
     {

@@ -62,9 +62,10 @@ impl Eraser {
             self.take_data(&state).await?;
             return Ok(self.describe(&state, None));
         }
-        let (cut, hold) = match self.request.discard_unhandled {
-            true => self.cut_by_skipping(&mut search).await.map_err(interrupted)?,
-            false => self.cut_when_handled(&mut search).await?,
+        let (cut, hold) = if self.request.discard_unhandled {
+            self.cut_by_skipping(&mut search).await.map_err(interrupted)?
+        } else {
+            self.cut_when_handled(&mut search).await?
         };
         let index = self.erase(&cut).await.map_err(interrupted)?;
         drop(hold);
@@ -213,7 +214,7 @@ impl Eraser {
             ))
         });
         let (mut places, n_all) = first_and_count(places, NAMED_MAX);
-        places.extend((NAMED_MAX < n_all).then(|| "and more".to_owned()));
+        places.extend((n_all > NAMED_MAX).then(|| "and more".to_owned()));
         EraseError::Unhandled { places: places.join(", ") }
     }
 

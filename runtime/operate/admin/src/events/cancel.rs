@@ -56,12 +56,13 @@ impl Admin {
             Some(name) => Some(self.find_topic(name).await?.id),
             None => None,
         };
-        let (name, wanted) = (credential.cloned(), id.to_owned());
+        let name = credential.cloned();
+        let wanted = id.to_owned();
         let searches =
             self.node.read_state(move |state| plan(state, name.as_ref(), only, &wanted)).await?;
         let mut found = self.reader.read_store(move |store| find(store, &searches)).await?;
         found.retain(|(_, of), _| source.is_none_or(|source| source == of));
-        if 1 < found.len() {
+        if found.len() > 1 {
             let text = |(topic, source): &(TopicId, String)| {
                 format!("topic {} with source {source:?}", self.reader.topic_text(*topic))
             };

@@ -113,7 +113,8 @@ impl Admin {
         key: &str,
         gaps: &mut BTreeSet<String>,
     ) -> Result<Vec<StoredEvent>, FindError> {
-        let (deadline, mut found) = (self.node.now() + SEARCH_MAX, Vec::new());
+        let deadline = self.node.now() + SEARCH_MAX;
+        let mut found = Vec::new();
         let mut spans = self.spans().await?;
         // Small topics come first, and leave their time to the large topics.
         spans.sort_by_key(|span| span.end.get() - span.start.get());
@@ -130,7 +131,7 @@ impl Admin {
                 found.extend(self.reader.stored_event_at(span.topic, offset).await?);
             }
             found.sort_by_key(|stored| stored.stored_ms);
-            if KEY_EVENTS_MAX < found.len() {
+            if found.len() > KEY_EVENTS_MAX {
                 found.drain(..found.len() - KEY_EVENTS_MAX);
                 gaps.insert(format!("the key has more than {KEY_EVENTS_MAX} events"));
             }
@@ -140,13 +141,15 @@ impl Admin {
 
     async fn follow_causes(&self, chain: &mut Chain) -> Result<(), FindError> {
         let deadline = self.node.now() + SEARCH_MAX;
-        let (mut idx, mut n_timers) = (0, 0);
+        let mut idx = 0;
+        let mut n_timers = 0;
         while let Some(stored) = chain.events.get(idx).cloned() {
             idx += 1;
             if self.has_cause_among(&chain.events, &stored) {
                 continue;
             }
-            let (event, limit) = (&stored.event, deadline.saturating_sub(self.node.now()));
+            let event = &stored.event;
+            let limit = deadline.saturating_sub(self.node.now());
             let found = match (cause_and_group(event), self.timer_of(&stored)) {
                 (Some(cause), _) => self.find_cause(cause, stored.stored_ms, limit).await,
                 (None, Some(timer)) if n_timers < EARLIER_TIMERS_MAX => {
@@ -183,7 +186,8 @@ impl Admin {
     }
 
     async fn follow_consequences(&self, chain: &mut Chain) -> Result<(), FindError> {
-        let (deadline, spans) = (self.node.now() + SEARCH_MAX, self.spans().await?);
+        let deadline = self.node.now() + SEARCH_MAX;
+        let spans = self.spans().await?;
         let newest_ms = self.newest_stored_ms(&spans).await?;
         let mut gap = "the search for emitted events ran out of time".to_owned();
         for (horizon_ms, horizon) in HORIZONS {
@@ -265,7 +269,8 @@ impl Admin {
             links.push((event.id(), setter.or_else(|| cause_and_group(event))));
         }
         let order = tree_order(&links);
-        let (mut infos, mut stored_ms) = (Vec::<ChainEventInfo>::new(), Vec::new());
+        let mut infos = Vec::<ChainEventInfo>::new();
+        let mut stored_ms = Vec::new();
         for (idx, cause_idx) in order {
             let stored = events.get(idx).expect("the order has the indexes of the events");
             let link = links.get(idx).and_then(|link| link.1);
@@ -302,7 +307,8 @@ impl Admin {
         let (StoredEvent { topic, offset, event, .. }, groups) =
             self.deliveries_of(stored.clone()).await?;
         let pending_timers = self.pending_timers(stored, &groups, chain).await?;
-        let (position, key) = (event.position(offset), event.key());
+        let position = event.position(offset);
+        let key = event.key();
         Ok(ChainEventInfo {
             topic: self.reader.topic_text(topic),
             partition: position.partition,

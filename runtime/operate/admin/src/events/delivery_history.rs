@@ -81,7 +81,9 @@ impl Admin {
     ) -> Result<StoredEvent, FindError> {
         let view = self.reader.topic(topic).await?;
         if offset < view.start {
-            let (name, from, start) = (topic.to_string(), offset.get(), view.start.get());
+            let name = topic.to_string();
+            let from = offset.get();
+            let start = view.start.get();
             return Err(ReadError::BelowStart { name, from, start }.into());
         }
         let why = if offset < view.end { ", which was compacted or erased," } else { "" };
@@ -114,7 +116,8 @@ impl Admin {
         let (found, mut groups) = self.deliveries_of(found).await?;
         let kind = found.event.kind();
         self.mark_probably_ignored(groups.iter_mut().map(|group| (kind, group)).collect()).await?;
-        let (mut caused_by, mut is_complete) = (None, true);
+        let mut caused_by = None;
+        let mut is_complete = true;
         if with_related {
             is_complete = self.add_consequences(&found, &mut groups).await?;
             match self.cause_of(&found).await {
@@ -187,7 +190,7 @@ impl Admin {
             if matches!(event_state, EventState::Waiting { .. } | EventState::Redriven)
                 && let Some(backlog) = self.reports.backlogs([group].into()).await?.remove(&group)
             {
-                info.waits_for = self.waits_for(&backlog, found, 0 < info.failed_attempts).await;
+                info.waits_for = self.waits_for(&backlog, found, info.failed_attempts > 0).await;
             }
             if event_state == EventState::Settled
                 && let Some(dead_letter) = self.read_row(group, key).await?

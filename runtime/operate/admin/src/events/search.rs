@@ -124,13 +124,16 @@ impl Admin {
         deadline: Duration,
     ) -> Result<SearchPage, ReadError> {
         let mut events: Vec<(Offset, Event)> = Vec::new();
-        let (mut n_bytes, mut step, mut is_cut) = (0, STEP_FIRST, false);
+        let mut n_bytes = 0;
+        let mut step = STEP_FIRST;
+        let mut is_cut = false;
         while oldest < end && events.len() < limit && n_bytes < FOUND_BYTES_MAX && !is_cut {
             if deadline <= self.node.now() {
                 break;
             }
             let start = Offset::new(end.get().saturating_sub(step)).max(oldest);
-            let (mut found, mut n_read) = (VecDeque::new(), 0);
+            let mut found = VecDeque::new();
+            let mut n_read = 0;
             let collect = |StoredEvent { offset, event, .. }| {
                 n_read += 1;
                 if offset < end && matches(&event) {
@@ -139,7 +142,7 @@ impl Admin {
                 }
                 // The newest events are wanted, and they come last.
                 let is_too_much = |n_found, n_bytes| {
-                    1 < n_found && (limit < events.len() + n_found || FOUND_BYTES_MAX < n_bytes)
+                    n_found > 1 && (events.len() + n_found > limit || n_bytes > FOUND_BYTES_MAX)
                 };
                 while is_too_much(found.len(), n_bytes) {
                     is_cut = true;

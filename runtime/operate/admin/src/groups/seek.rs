@@ -132,7 +132,8 @@ impl Admin {
         if dry_run {
             return Ok(ResetInfo { topics, dry_run, ..preview });
         }
-        let (admin, name) = (Arc::clone(self), name.clone());
+        let admin = Arc::clone(self);
+        let name = name.clone();
         self.run_to_end(async move {
             let _hold = admin.hold_delivery(group, &name).await?;
             let (_, done) = admin.preview_reset(&name).await?;
@@ -182,7 +183,8 @@ impl Admin {
         let to = self.offset_of(context, &seek.topic, seek.to).await?;
         for _ in 0..CONFLICTS_MAX {
             let (preview, dead_letters) = self.preview(context, seek, to).await?;
-            let (topic, keeps_state) = (context.topic, seek.keeps_state);
+            let topic = context.topic;
+            let keeps_state = seek.keeps_state;
             let command =
                 Command::Seek { group: context.group, topic, to, dead_letters, keeps_state };
             if self.run_unless_changed(command).await?.is_some() {
@@ -212,7 +214,8 @@ impl Admin {
             let what = format!("subscription of group {group} to topic {topic}");
             return Err(FindError::NotFound { what }.into());
         };
-        let (group, topic) = (view.id, found.id);
+        let group = view.id;
+        let topic = found.id;
         Ok(SeekContext {
             group,
             topic,
@@ -264,11 +267,13 @@ impl Admin {
         };
         let (redelivers, skips, discards_dead_letters) =
             self.node.read_state(query).await.map_err(FindError::from)?;
-        if is_stateful && 0 < redelivers && !seek.keeps_state {
+        if is_stateful && redelivers > 0 && !seek.keeps_state {
             let group = seek.group.to_string();
             return Err(SeekError::AppliesTwice { group, n_events: redelivers });
         }
-        let (topic, from, to) = (seek.topic.to_string(), ack_floor.get(), to.get());
+        let topic = seek.topic.to_string();
+        let from = ack_floor.get();
+        let to = to.get();
         let info = SeekInfo {
             topic,
             from,
@@ -337,7 +342,8 @@ impl Admin {
                 return Ok(hold);
             }
             if deadline <= self.node.now() {
-                let (group, waited_max) = (name.to_string(), QUIET_TIMEOUT);
+                let group = name.to_string();
+                let waited_max = QUIET_TIMEOUT;
                 return Err(SeekError::HandlersRunning { group, waited_max });
             }
             sleep(POLL_INTERVAL).await;

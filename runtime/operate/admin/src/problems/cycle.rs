@@ -6,7 +6,8 @@ use crate::problems::text::{problem, quoted};
 use crate::recorder::cycles::Cycle;
 
 pub(crate) fn event_cycle(group: &GroupInfo, cycle: &Cycle) -> ProblemInfo {
-    let (name, Cycle { id, kind, key, n_rounds }) = (&group.name, cycle);
+    let name = &group.name;
+    let Cycle { id, kind, key, n_rounds } = cycle;
     let key = if key.is_empty() { "no key".to_owned() } else { format!("the key {}", quoted(key)) };
     ProblemInfo {
         detail: format!(

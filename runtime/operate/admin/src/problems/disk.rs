@@ -124,7 +124,8 @@ pub(crate) fn used_up_shares(state: &StateMachine) -> Vec<ProblemInfo> {
     let shares = state.disk_shares();
     let used_up =
         state.disk_usage().filter(|(it, _)| !shares.is_disk_full && shares.used_up.contains(it));
-    let (mut used_up, mut owners): (Vec<_>, _) = (used_up.collect(), BTreeSet::new());
+    let mut used_up: Vec<_> = used_up.collect();
+    let mut owners = BTreeSet::new();
     used_up.sort_by_key(|&(_, n_bytes)| Reverse(n_bytes));
     used_up.retain(|&(holder, _)| state.share_owner(holder).is_none_or(|it| owners.insert(it)));
     let describe = |(holder, n_bytes)| {

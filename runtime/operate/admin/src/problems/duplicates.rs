@@ -12,7 +12,8 @@ use crate::recorder::emitted_duplicates::EmittedDuplicate;
 
 /// `window` is how far back `topic` still recognizes duplicates. It is the shortest window of `n_topics`.
 pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -> ProblemInfo {
-    let (window_s, whole_s) = (window.as_secs(), DUPLICATE_WINDOW.as_secs());
+    let window_s = window.as_secs();
+    let whole_s = DUPLICATE_WINDOW.as_secs();
     let title =
         format!("Duplicates in {} are recognized for a shorter time", topics(topic, n_topics));
     ProblemInfo {
@@ -28,7 +29,8 @@ pub(crate) fn shortened_window(topic: &str, window: Duration, n_topics: usize) -
 
 /// `window` is how long the largest caller of `group` can still get an answer again.
 pub(crate) fn shortened_reply_window(group: &str, window: Duration) -> ProblemInfo {
-    let (window_s, whole_s) = (window.as_secs(), DUPLICATE_WINDOW.as_secs());
+    let window_s = window.as_secs();
+    let whole_s = DUPLICATE_WINDOW.as_secs();
     let n_mib = ALL_REQUESTS_BYTES_MAX >> 20;
     ProblemInfo {
         detail: format!(

@@ -82,7 +82,8 @@ impl GroupProblems<'_> {
     /// Why the group handles no event at all.
     fn halted(&self) -> Option<ProblemInfo> {
         let GroupInfo { name, service, state, reason, paused_by, .. } = self.group;
-        let (pending, since) = (self.pending(), self.group.state_since.clone());
+        let pending = self.pending();
+        let since = self.group.state_since.clone();
         let paused = format!("{service} is paused");
         let (problem, command) = match (state.as_str(), paused_by.as_deref()) {
             (_, Some("operator")) => {
@@ -106,10 +107,10 @@ impl GroupProblems<'_> {
             self.group;
         let advice = match state.as_str() {
             "running" => return None,
-            "not_running" if BEHIND_MS < *oldest_unsettled_ms || 0 < *redriven => {
+            "not_running" if *oldest_unsettled_ms > BEHIND_MS || *redriven > 0 => {
                 "Start its service: it resumes where it stopped.".to_owned()
             }
-            _ if CHANGING_MS < *oldest_unsettled_ms => {
+            _ if *oldest_unsettled_ms > CHANGING_MS => {
                 format!("Its service is still {state}: see its log.")
             }
             _ => return None,
@@ -168,16 +169,16 @@ impl GroupProblems<'_> {
 
     /// The problem of one node while other nodes handle the events.
     fn on_node(&self, place: &NodeWorkersInfo) -> Option<ProblemInfo> {
-        let (GroupInfo { name, service, state, members, .. }, node) = (self.group, &place.node);
+        let GroupInfo { name, service, state, members, .. } = self.group;
+        let node = &place.node;
         let handler = place.blocked_by.as_ref().filter(|_| state != "blocked")?;
-        let (consequence, command) = match members.contains(node) {
-            true => (
+        let (consequence, command) = if members.contains(node) {
+            (
                 "Later events of its key wait until it returns or the event is a dead letter",
                 dead_letter_command(name, &handler.event),
-            ),
-            false => {
-                ("Other nodes have taken over the group", format!("tidings group show {name}"))
-            }
+            )
+        } else {
+            ("Other nodes have taken over the group", format!("tidings group show {name}"))
         };
         let detail = format!(
             "The handler of {} in {} does not yield, so its timeout cannot stop it. {consequence}. \
@@ -185,7 +186,8 @@ impl GroupProblems<'_> {
             handler.event, handler.worker
         );
         let title = format!("{service} blocks a thread on {node}");
-        let (node, since) = (Some(node.clone()), Some(handler.since.clone()));
+        let node = Some(node.clone());
+        let since = Some(handler.since.clone());
         Some(ProblemInfo { node, since, command, ..self.problem(3, "blocking", title, detail) })
     }
 
@@ -195,7 +197,8 @@ impl GroupProblems<'_> {
         if lag + redriven == 0 {
             return None;
         }
-        let (title, breakers) = (format!("{service} is failing"), &self.backlog.circuit_breakers);
+        let title = format!("{service} is failing");
+        let breakers = &self.backlog.circuit_breakers;
         if let Some(error) = &self.group.unavailable {
             let detail = format!(
                 "{} A system that it needs is unavailable. The events use no attempts, and go on soon after it is back.",
@@ -211,7 +214,7 @@ impl GroupProblems<'_> {
         let Some(first) = breakers.first() else {
             let detail = format!("{} Failed events are retried with back-off.", self.pending());
             // Undecodable events and failing members are problems of their own.
-            let is_failing = FAILURES_MIN <= *consecutive_failures
+            let is_failing = *consecutive_failures >= FAILURES_MIN
                 && self.undecodable().is_empty()
                 && self.backlog.unhealthy_members.iter().all(|member| member.failing.is_empty());
             return is_failing.then(|| ProblemInfo {
@@ -239,7 +242,8 @@ impl GroupProblems<'_> {
     }
 
     fn failing_member(&self, member: &UnhealthyMemberInfo) -> Option<ProblemInfo> {
-        let (node, first) = (&member.node, member.failing.first()?);
+        let node = &member.node;
+        let first = member.failing.first()?;
         let kinds: Vec<_> = member.failing.iter().map(|it| printable(&it.kind)).collect();
         let detail = format!(
             "Events of {} fail on {node} and have succeeded elsewhere. While other members take \
@@ -265,7 +269,7 @@ impl GroupProblems<'_> {
         );
         let title = format!("{node} is removed from {} again and again", self.group.name);
         let problem = self.problem(2, "member_flapping", title, detail);
-        (0 < *removals).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
+        (*removals > 0).then(|| ProblemInfo { node: Some(node.clone()), ..problem })
     }
 
     fn unreadable_state(&self) -> Option<ProblemInfo> {
@@ -310,10 +314,7 @@ impl GroupProblems<'_> {
             let is_read = |it: &EventTypeInfo| {
                 !it.handled_by.is_empty() && TopicPattern::text_includes(&it.topic, topic)
             };
-            let command = match types.is_empty() || types.iter().any(is_read) {
-                true => format!("forget {name} --type {}", shell_quote(&kind)),
-                false => format!("unsubscribe {name}"),
-            };
+            let command = if types.is_empty() || types.iter().any(is_read) { format!("forget {name} --type {}", shell_quote(&kind)) } else { format!("unsubscribe {name}") };
             let command = format!("tidings group {command} --topic {} --dry-run", shell_quote(topic));
             ProblemInfo { command, ..self.problem(3, "no_handler", title, detail) }
         })
@@ -324,19 +325,19 @@ impl GroupProblems<'_> {
         let GroupInfo { name, patterns, pattern_scope, members, .. } = self.group;
         let scope = pattern_scope.as_ref()?;
         let credentials = scope.credentials.join(", ");
-        let cause = if 0 < scope.topics_without_room {
+        let cause = if scope.topics_without_room > 0 {
             format!(
                 "It has no room for {}: beyond {GROUP_SUBSCRIPTIONS_MAX} topics, a group reads only those of creators with few topics, and a \
                  credential has a share of all subscriptions. Divide the patterns among several groups, or remove unused topics.",
                 count(scope.topics_without_room, "topic", "topics")
             )
-        } else if 0 < scope.topics_disputed && scope.credentials.len() < 2 {
+        } else if scope.topics_disputed > 0 && scope.credentials.len() < 2 {
             format!(
                 "A credential that has started the service keeps it from {}. Allow that credential these topics, or \
                  take the group from it and restart the service.",
                 count(scope.topics_disputed, "topic", "topics")
             )
-        } else if 0 < scope.topics_disputed {
+        } else if scope.topics_disputed > 0 {
             format!(
                 "Only some of its credentials ({credentials}) allow {}. Give them the same topics, or take the group \
                  from a credential that no longer runs it.",
@@ -372,7 +373,8 @@ impl GroupProblems<'_> {
 
     fn state_full(&self) -> Option<ProblemInfo> {
         let waiting = self.backlog.waiting_for(WaitReason::StateLimit).next()?;
-        let (name, state) = (&self.group.name, self.group.keyed_state.as_ref()?);
+        let name = &self.group.name;
+        let state = self.group.keyed_state.as_ref()?;
         let (limit, remedy) = match state.bytes_max.filter(|&n_bytes| n_bytes <= state.bytes) {
             Some(n_bytes) => (
                 format!("its limit of {}", show_size(n_bytes)),
@@ -401,7 +403,7 @@ impl GroupProblems<'_> {
     /// One problem for each event type, with the nodes that cannot decode it.
     fn undecodable(&self) -> Vec<ProblemInfo> {
         let GroupInfo { name, service, workers_by_node: places, dead_letters, .. } = self.group;
-        let places = places.iter().filter(|_| 0 < *dead_letters);
+        let places = places.iter().filter(|_| *dead_letters > 0);
         let mut all: Vec<_> =
             places.flat_map(|it| it.undecodable.iter().map(|found| (&*it.node, found))).collect();
         all.sort_by_key(|(_, found)| &found.kind);
@@ -430,7 +432,7 @@ impl GroupProblems<'_> {
         let BacklogInfo { events, events_max, is_full, .. } = *self.backlog;
         let (severity, kind, title) = match is_full {
             true => (4, "backlog_full", "reads no further events"),
-            false if 0 < events_max && events_max <= 2 * events => {
+            false if events_max > 0 && 2 * events >= events_max => {
                 (2, "backlog_large", "has used half of its reading limit")
             }
             false => return None,
@@ -444,7 +446,7 @@ impl GroupProblems<'_> {
     }
 
     fn is_behind(&self) -> bool {
-        BEHIND_EVENTS < self.group.lag && BEHIND_MS < self.group.oldest_unsettled_ms
+        self.group.lag > BEHIND_EVENTS && self.group.oldest_unsettled_ms > BEHIND_MS
     }
 
     /// Names the bottleneck of a group whose events are late.
@@ -453,9 +455,11 @@ impl GroupProblems<'_> {
         if self.group.state != "running" || !self.is_behind() {
             return None;
         }
-        let (service, most) = (&self.group.service, self.backlog.reasons.first());
+        let service = &self.group.service;
+        let most = self.backlog.reasons.first();
         let behind = |cause: String| {
-            let (title, pending) = (format!("{service} is falling behind"), self.pending());
+            let title = format!("{service} is falling behind");
+            let pending = self.pending();
             self.problem(3, "behind", title, format!("{pending}{cause}"))
         };
         let reason = most.map(|most| most.waits_for.reason);
@@ -467,11 +471,11 @@ impl GroupProblems<'_> {
             }
             // The author has asked for this delay.
             Some(WaitReason::FullBatch) => return None,
-            _ if 0 < workers && busy_workers == workers => behind(format!(
+            _ if workers > 0 && busy_workers == workers => behind(format!(
                 " All {workers} workers are busy. Add workers or nodes, or make the handler faster."
             )),
             // The next event does not fit, so the limit is seldom reached exactly.
-            _ if 0 < payload_bytes && payload_bytes_max / 10 * 9 <= payload_bytes => {
+            _ if payload_bytes > 0 && payload_bytes_max / 10 * 9 <= payload_bytes => {
                 behind(format!(
                     " Only {busy_workers} of {workers} workers are busy, because their events fill the \
                  {} MiB of memory that the group may use. Raise `delivery.bytes`, or publish \
@@ -501,7 +505,8 @@ impl GroupProblems<'_> {
     }
 
     fn limited(&self, reason: WaitReason) -> ProblemInfo {
-        let (service, pending) = (&self.group.service, self.pending());
+        let service = &self.group.service;
+        let pending = self.pending();
         let advice = "More workers do not help; raise the limit in the plan of the service.";
         if reason == WaitReason::GroupLimit {
             let title = format!("{service} is at the limit that its author set");
@@ -518,7 +523,7 @@ impl GroupProblems<'_> {
     /// Failed events with no events behind them are only retrying.
     fn blocked_key(&self) -> Option<ProblemInfo> {
         let key = self.backlog.keys.iter().find(|key| {
-            1 < key.events
+            key.events > 1
                 && matches!(key.waits_for.reason, WaitReason::Retry | WaitReason::Operator)
         })?;
         let event = key.offset.map(|offset| format!(" {}@{offset}", key.topic)).unwrap_or_default();

@@ -83,9 +83,10 @@ impl TroubledService<'_> {
         let &Self { service, trouble, credential } = self;
         let problem = trouble.problem(service, &names(ids), reason);
         let is_running = groups.iter().any(|it| it.service == service && it.state == "running");
-        let (severity, consequence) = match is_running {
-            true => (3, "Other workers handle its events."),
-            false => (4, "Its events wait, and none is lost."),
+        let (severity, consequence) = if is_running {
+            (3, "Other workers handle its events.")
+        } else {
+            (4, "Its events wait, and none is lost.")
         };
         ProblemInfo {
             severity,

@@ -86,7 +86,7 @@ fn log(ProblemLabel { kind, subject }: &ProblemLabel, problem: &ProblemInfo) {
         Some(_) => error.as_deref().and_then(|error| error.lines().next()),
         None => error.as_deref(),
     };
-    if WARN_SEVERITY_MIN <= *severity {
+    if *severity >= WARN_SEVERITY_MIN {
         warn!(kind, subject, severity, error, command, "problem: {title}. {detail}");
     } else {
         info!(kind, subject, severity, error, command, "problem: {title}. {detail}");

@@ -61,7 +61,8 @@ fn of_group(group: Option<&str>, records: &[&LossRecord]) -> ProblemInfo {
 
 fn describe(Loss { group, source, cause, n_events }: &Loss) -> String {
     let group = group.as_ref().map_or("", |group| group.as_str());
-    let (events, source) = (count(*n_events, "event", "events"), printable(source));
+    let events = count(*n_events, "event", "events");
+    let source = printable(source);
     match cause {
         LossCause::Overrun | LossCause::IdleGroup => {
             format!("Retention has deleted {events} of {source} that {group} had not handled")

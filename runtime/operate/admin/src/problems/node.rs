@@ -255,7 +255,8 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
             }
             _ => return None,
         };
-        let (path, until) = (status.dir.join(file), time_text(expires_ms));
+        let path = status.dir.join(file);
+        let until = time_text(expires_ms);
         Some(ProblemInfo {
             detail: format!("{} is valid until {until}. {advice}", path.display()),
             command: "tidings certs show".to_owned(),
@@ -289,7 +290,8 @@ fn certificates(name: &str, status: &CertificateStatus, now_ms: u64) -> Vec<Prob
 
 /// One problem for each resource that the process is short of.
 fn shortages(name: &str, node: &NodeReport) -> Vec<ProblemInfo> {
-    let (mut resources, is_paused) = (node.shortages.clone(), node.log.lacks_descriptor);
+    let mut resources = node.shortages.clone();
+    let is_paused = node.log.lacks_descriptor;
     if is_paused && !resources.contains(&Resource::FileDescriptors) {
         resources.push(Resource::FileDescriptors);
     }
@@ -305,9 +307,10 @@ fn shortage(name: &str, resource: Resource, is_paused: bool) -> ProblemInfo {
             format!(
                 "{} Find the service that leaks files or sockets, or raise the limit of {} open \
                  files (`ulimit -n`, `LimitNOFILE`). Nothing is lost, and the node recovers by itself.",
-                match is_paused {
-                    true => "Publishing is paused there.",
-                    false => "The node uses spare ones, but its services cannot open any.",
+                if is_paused {
+                    "Publishing is paused there."
+                } else {
+                    "The node uses spare ones, but its services cannot open any."
                 },
                 descriptors::limit()
             ),

@@ -9,7 +9,8 @@ use crate::problems::text::{count, problem};
 
 /// `topic` is the name of the topic whose events `group` holds back.
 pub(crate) fn held_back(held: &HeldBack, topic: &str, group: &GroupInfo) -> ProblemInfo {
-    let (name, event) = (&group.name, format!("{topic}@{}", held.floor));
+    let name = &group.name;
+    let event = format!("{topic}@{}", held.floor);
     let n_events = count(held.n_events, "expired event", "expired events");
     let severity = if held.n_bytes < SEGMENT_BYTES { 1 } else { 2 };
     ProblemInfo {

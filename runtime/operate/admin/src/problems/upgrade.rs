@@ -8,7 +8,7 @@ use crate::problems::text::problem;
 /// An upgrade that waits for some nodes, or nodes that a finished upgrade has left behind.
 pub(super) fn of_versions(nodes: &[NodeInfo]) -> Option<ProblemInfo> {
     let current = nodes.iter().map(|node| node.cluster_version).max()?;
-    let running = nodes.iter().filter(|node| node.state == "up" && 0 < node.cluster_version);
+    let running = nodes.iter().filter(|node| node.state == "up" && node.cluster_version > 0);
     let newest = running.clone().map(|node| node.cluster_version_max).max()?;
     // If all nodes are held, none of them reports the version that this program knows.
     let newest = newest.max(ClusterVersion::NEWEST.get());

@@ -87,9 +87,11 @@ impl Cycles {
         self.last_seen = now;
         let is_longer = self.longest.as_ref().is_none_or(|longest| longest.n_rounds < n_rounds);
         if is_longer || self.longest_seen + DURATION_MIN <= now {
-            let (id, kind) = (event.id.to_owned(), event.kind.to_owned());
+            let id = event.id.to_owned();
+            let kind = event.kind.to_owned();
             let key = String::from_utf8_lossy(event.key).into_owned();
-            (self.longest, self.longest_seen) = (Some(Cycle { id, kind, key, n_rounds }), now);
+            self.longest = Some(Cycle { id, kind, key, n_rounds });
+            self.longest_seen = now;
         }
     }
 }

@@ -175,8 +175,9 @@ impl GroupRecord {
     }
 
     fn summary(&self, now: Duration) -> DeliverySummary {
-        let (attempts, (cause, pause)) = (&self.attempts, self.pause().unzip());
-        let failing_since_ms = (0 < attempts.n_failed).then_some(attempts.failing_since_ms);
+        let attempts = &self.attempts;
+        let (cause, pause) = self.pause().unzip();
+        let failing_since_ms = (attempts.n_failed > 0).then_some(attempts.failing_since_ms);
         let micros =
             |percent| attempts.durations.percentile(percent).map(|it| it.as_micros() as u64);
         DeliverySummary {
@@ -207,7 +208,8 @@ mod tests {
     /// A group must stay paused, with the right reason, until its last cause is removed.
     #[test]
     fn group_is_paused_until_its_last_cause_is_removed() {
-        let (mut deliveries, group) = (Deliveries::default(), GroupId::new(1));
+        let mut deliveries = Deliveries::default();
+        let group = GroupId::new(1);
         deliveries
             .of(group)
             .pauses
@@ -228,7 +230,8 @@ mod tests {
     /// The pause of an operator is in the log, so a change of leadership does not end it.
     #[test]
     fn an_operators_pause_outlives_the_leader() {
-        let (mut deliveries, group) = (Deliveries::default(), GroupId::new(1));
+        let mut deliveries = Deliveries::default();
+        let group = GroupId::new(1);
         deliveries
             .of(group)
             .pauses

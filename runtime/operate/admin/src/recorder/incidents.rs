@@ -57,7 +57,8 @@ impl Incidents {
             ring.pop_front();
         }
         // A panic can quote a whole payload.
-        let (group, message) = (group.map(str::to_owned), cut_message(message).to_owned());
+        let group = group.map(str::to_owned);
+        let message = cut_message(message).to_owned();
         ring.push_back(Incident { at_ms, kind, group, message, key_hashes: key_hashes.to_vec() });
     }
 
@@ -123,7 +124,8 @@ pub(crate) fn merge_incidents(mut all: Vec<IncidentInfo>) -> Vec<IncidentInfo> {
 
 fn ms_between(older: &IncidentInfo, newer: &IncidentInfo) -> u64 {
     let ms = |incident: &IncidentInfo| incident.time.parse().map(Timestamp::as_millisecond);
-    let (older, newer) = (ms(older).unwrap_or_default(), ms(newer).unwrap_or_default());
+    let older = ms(older).unwrap_or_default();
+    let newer = ms(newer).unwrap_or_default();
     newer.abs_diff(older)
 }
 

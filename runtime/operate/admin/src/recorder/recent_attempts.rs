@@ -57,7 +57,7 @@ impl RecentAttempts {
         let Ring { records, messages_bytes } = &mut *lock(&self.ring);
         for attempt in attempts {
             *messages_bytes += attempt.message_bytes();
-            while (records.len() == RECENT_ATTEMPTS_MAX || MESSAGES_BYTES_MAX < *messages_bytes)
+            while (records.len() == RECENT_ATTEMPTS_MAX || *messages_bytes > MESSAGES_BYTES_MAX)
                 && let Some(oldest) = records.pop_front()
             {
                 *messages_bytes -= oldest.message_bytes();
@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn long_error_texts_displace_the_oldest_attempts() {
-        let (attempts, topic) = (RecentAttempts::default(), TopicId::new(1));
+        let attempts = RecentAttempts::default();
+        let topic = TopicId::new(1);
         let n_fitting = (MESSAGES_BYTES_MAX / MESSAGE_BYTES_MAX) as u64;
         attempts.record((0..=n_fitting).map(|offset| AttemptRecord {
             group: GroupId::new(1),

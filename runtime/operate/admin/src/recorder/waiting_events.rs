@@ -76,7 +76,7 @@ impl LastAttempts {
             self.0.remove(&(*topic, *offset));
             if let DeliveryResult::Retry { class, message, .. } = result
                 && *class == rule.class
-                && rule.attempt_min <= *attempt
+                && *attempt >= rule.attempt_min
                 && self.0.len() < EVENTS_MAX
             {
                 self.0.insert((*topic, *offset), (now + rule.silence_max, message.clone()));
@@ -113,7 +113,8 @@ mod tests {
     /// A deploy must raise no alarm, and an alarm must end also if no attempt tells the leader so.
     #[test]
     fn only_events_that_keep_waiting_are_reported() {
-        let (mut states, now) = (WaitingEvents::default(), Duration::ZERO);
+        let mut states = WaitingEvents::default();
+        let now = Duration::ZERO;
         let n_events =
             |states: &WaitingEvents, at| states.unreadable.summary(at).map(|it| it.n_events);
         let unreadable = |offset, attempt| failure(offset, attempt, FailureClass::UnreadableState);

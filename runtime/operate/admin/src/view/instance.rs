@@ -126,7 +126,7 @@ impl OpenInstance {
             pid: program.pid,
             address: link.as_ref().map(|link| link.address.clone()).unwrap_or_default(),
             state: state(link.as_ref().is_some_and(|link| link.is_up), report),
-            started_at: (0 < report.started_ms).then(|| time_text(report.started_ms)),
+            started_at: (report.started_ms > 0).then(|| time_text(report.started_ms)),
             groups,
             services: services.iter().map(service_info).collect(),
             last_error: last_error.as_ref().map(|error| message(&error.message)),
@@ -155,7 +155,8 @@ const fn state(is_linked: bool, report: &InstanceReport) -> InstanceState {
 }
 
 fn service_info((group, service): &(GroupName, ServiceSummary)) -> InstanceServiceInfo {
-    let (state, reason) = (service.state.clone(), service.reason.clone());
+    let state = service.state.clone();
+    let reason = service.reason.clone();
     InstanceServiceInfo { group: group.to_string(), state, reason }
 }
 
@@ -238,7 +239,8 @@ mod tests {
     fn view_of(report: Option<serde_json::Value>) -> InstanceView {
         let permissions = json!({"consume": {"billing": ["orders"]}, "publish": ["invoices"]});
         let report = report.map(|report| Arc::new(serde_json::from_value(report).unwrap()));
-        let (incarnation, address) = (Incarnation::new(1), String::new());
+        let incarnation = Incarnation::new(1);
+        let address = String::new();
         let instance = OpenInstance {
             id: NodeId::instance(7),
             credential: CredentialName::new("billing").ok(),

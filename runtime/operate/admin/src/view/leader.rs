@@ -30,7 +30,8 @@ pub(crate) fn judge(views: &mut Views) {
     for (LocalView { node, .. }, ((is_safe, reason), problems)) in views.values_mut().zip(verdicts)
     {
         node.entries_behind = newest - node.applied_index;
-        (node.safe_to_stop, node.safe_to_stop_reason) = (is_safe, reason);
+        node.safe_to_stop = is_safe;
+        node.safe_to_stop_reason = reason;
         node.problems.extend(problems);
     }
 }
@@ -100,7 +101,8 @@ impl<'a> LeaderView<'a> {
     }
 
     fn safe_to_stop(&self, node: NodeId) -> (bool, String) {
-        let (n_voters, majority) = (self.voters().count(), self.majority());
+        let n_voters = self.voters().count();
+        let majority = self.majority();
         let others = self.voters().filter(|&other| other != node);
         let up: Vec<_> = others.filter_map(|other| self.responding(other)).collect();
         let remain = format!("{} of {n_voters} nodes", up.len());
@@ -135,14 +137,15 @@ impl<'a> LeaderView<'a> {
         if view.node.state != "up" || view.node.role == role_text(Role::Halted) {
             return Vec::new();
         }
-        let is_stuck = member.is_stuck && !member.is_full && STARTING_MS < view.node.uptime_ms;
+        let is_stuck = member.is_stuck && !member.is_full && view.node.uptime_ms > STARTING_MS;
         let stuck = is_stuck.then(|| self.not_catching_up(member));
         let problems = stuck.into_iter().chain(self.round_trip(member));
         problems.map(|problem| ProblemInfo { node: Some(node.to_string()), ..problem }).collect()
     }
 
     fn not_catching_up(&self, member: &MemberStatus) -> ProblemInfo {
-        let (&MemberStatus { node, entries_behind, .. }, leader) = (member, self.leader);
+        let &MemberStatus { node, entries_behind, .. } = member;
+        let leader = self.leader;
         let is_leader_damaged = self.member(leader).is_some_and(|it| it.is_damaged);
         let cause = match member.responds {
             false => format!(
@@ -167,22 +170,23 @@ impl<'a> LeaderView<'a> {
         let round_trip = member.long_round_trip?;
         let is_fast =
             |&node: &NodeId| self.responding(node).is_some_and(|it| it.long_round_trip.is_none());
-        let (severity, consequence) = match self.voters().filter(is_fast).count() < self.majority()
-        {
-            true => (4, "Delivery and reads stall."),
-            false => (2, "Delivery and reads stall once the cluster depends on this node."),
+        let (severity, consequence) = if self.voters().filter(is_fast).count() < self.majority() {
+            (4, "Delivery and reads stall.")
+        } else {
+            (2, "Delivery and reads stall once the cluster depends on this node.")
         };
         let [normal, relaxed] =
             [TimeoutProfile::Normal, TimeoutProfile::Relaxed].map(TimeoutProfile::round_trip_max);
-        let advice = match round_trip <= relaxed {
-            true => format!(
+        let advice = if round_trip <= relaxed {
+            format!(
                 "normal timeouts allow {} ms. Set replica.timeouts = \"relaxed\" on all nodes",
                 normal.as_millis()
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "even relaxed timeouts allow only {} ms. Check the network and the disk",
                 relaxed.as_millis()
-            ),
+            )
         };
         Some(ProblemInfo {
             detail: format!(
@@ -216,7 +220,8 @@ mod tests {
         let mut members: Vec<_> = ids().map(MemberStatus::healthy).collect();
         change(&mut views.values_mut().last().unwrap().node, members.last_mut().unwrap());
         let leader = views.values_mut().next().unwrap();
-        (leader.node.role, leader.members) = ("leader".to_owned(), members);
+        leader.node.role = "leader".to_owned();
+        leader.members = members;
         judge(&mut views);
         views.into_values().map(|it| (it.node.safe_to_stop, it.node.safe_to_stop_reason)).collect()
     }

@@ -52,8 +52,9 @@ pub(crate) async fn set_permissions(
     api: Api,
     call: Call<SetPermissions>,
 ) -> ApiResult<CredentialInfo> {
-    let (name, NewPermissions { consume, publish, own, publish_rate, role }) =
-        (credential(call.path.name)?, api.read_json(call.request).await?);
+    let name = credential(call.path.name)?;
+    let NewPermissions { consume, publish, own, publish_rate, role } =
+        api.read_json(call.request).await?;
     ok(&api
         .admin()
         .set_permissions(&name, Permissions { consume, publish, own, publish_rate, role })
@@ -67,8 +68,8 @@ pub(crate) async fn set_expiry(api: Api, call: Call<SetExpiry>) -> ApiResult<Cre
 }
 
 pub(crate) async fn rotate(api: Api, call: Call<RotateCredential>) -> ApiResult<IssuedCredential> {
-    let (name, RotateRequest { keep_old_ms }) =
-        (credential(call.path.name)?, api.read_json(call.request).await?);
+    let name = credential(call.path.name)?;
+    let RotateRequest { keep_old_ms } = api.read_json(call.request).await?;
     let rotated = api.admin().rotate_credential(&name, Duration::from_millis(keep_old_ms)).await?;
     ok(&rotated).map(Reply::uncached)
 }

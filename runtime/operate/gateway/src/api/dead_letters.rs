@@ -78,7 +78,8 @@ fn parse_filter(
     at_ms: impl Fn(TimeSpec) -> u64,
 ) -> Result<DeadLetterFilter, Problem> {
     let time = |name, text| field(code, name, text).map(|time: Option<_>| time.map(&at_ms));
-    let (since_ms, until_ms) = (time("since", since)?, time("until", until)?);
+    let since_ms = time("since", since)?;
+    let until_ms = time("until", until)?;
     let topic = field(code, "topic", topic)?;
     Ok(DeadLetterFilter { topic, kind, reason, error, since_ms, until_ms })
 }
@@ -100,7 +101,7 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
     };
     let n_shown = dead_letters.iter().take_while(fits).count();
     let n_cut = dead_letters.split_off(n_shown).len();
-    if 0 < n_cut {
+    if n_cut > 0 {
         next = dead_letters.last().map(|last| (last.topic.clone(), last.event.position()));
     }
     let next = next.map(|(topic, position)| format!("{topic}@{position}"));
@@ -108,13 +109,15 @@ fn bounded(page: DeadLetterPage) -> DeadLetterList {
 }
 
 pub(crate) async fn show(api: Api, call: Call<ShowDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
+    let name = group(call.path.group)?;
+    let of = topic(call.path.topic)?;
     let at = position(&call.path.offset)?;
     ok_for(&call.request.identity(), api.admin().dead_letter(&name, &of, at).await?)
 }
 
 pub(crate) async fn edit(api: Api, call: Call<EditDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let (name, of) = (group(call.path.group)?, topic(call.path.topic)?);
+    let name = group(call.path.group)?;
+    let of = topic(call.path.topic)?;
     let at = position(&call.path.offset)?;
     // A group keeps its dead letters when its credential loses their topic.
     let clearance = call.request.identity().clear_topic(&of)?;

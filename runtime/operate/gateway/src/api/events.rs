@@ -22,7 +22,8 @@ use crate::problem::Problem;
 const NEXT: HeaderName = HeaderName::from_static("tidings-next");
 
 pub(crate) async fn read(api: Api, call: Call<ReadEvents>) -> ApiResult<EventPage> {
-    let (name, query) = (topic(call.path.topic)?, call.query);
+    let name = topic(call.path.topic)?;
+    let query = call.query;
     let clearance = call.request.identity().clear_topic(&name)?;
     let events_max = query.limit.unwrap_or(PAGE_EVENTS_DEFAULT).clamp(1, PAGE_EVENTS_MAX);
     // A search may begin beyond the end.
@@ -60,7 +61,8 @@ async fn search(
     let before = query.before.map(Offset::new);
     let page = api.admin().search(name, before, &filter, events_max).await?;
     let events = page.events.iter().map(|(offset, event)| EventInfo::new(*offset, event));
-    let (topic, searched_to) = (name.to_string(), Some(page.searched_to.get()));
+    let topic = name.to_string();
+    let searched_to = Some(page.searched_to.get());
     Ok(EventPage { topic, events: events.collect(), searched_to, ..EventPage::default() })
 }
 
@@ -96,7 +98,9 @@ fn next_step(n_events: usize, n_bytes: usize) -> usize {
 }
 
 pub(crate) async fn history(api: Api, call: Call<ShowEvent>) -> ApiResult<DeliveryHistoryInfo> {
-    let (admin, id, with_related) = (api.admin(), call.path.id, call.query.related.unwrap_or(true));
+    let admin = api.admin();
+    let id = call.path.id;
+    let with_related = call.query.related.unwrap_or(true);
     let Some(name) = field(error_codes::BAD_QUERY, "topic", call.query.topic)? else {
         return ok_for(&call.request.identity(), admin.delivery_history(&id, with_related).await?);
     };
@@ -114,7 +118,8 @@ pub(crate) async fn history_at(
 ) -> ApiResult<DeliveryHistoryInfo> {
     let bad = |_| Problem::new(error_codes::BAD_PATH, "the offset is not a non-negative integer");
     let offset = call.path.offset.parse().map_err(bad)?;
-    let (name, with_related) = (topic(call.path.topic)?, call.query.related.unwrap_or(true));
+    let name = topic(call.path.topic)?;
+    let with_related = call.query.related.unwrap_or(true);
     ok_for(
         &call.request.identity(),
         api.admin().delivery_history_at(&name, Offset::new(offset), with_related).await?,

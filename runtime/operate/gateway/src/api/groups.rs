@@ -32,7 +32,8 @@ pub(crate) async fn show(api: Api, call: Call<ShowGroup>) -> ApiResult<GroupInfo
 
 pub(crate) async fn change(api: Api, call: Call<ChangeGroup>) -> ApiResult<GroupInfo> {
     let identity = call.request.identity();
-    let (name, limits) = (group(call.path.group)?, api.read_json(call.request).await?);
+    let name = group(call.path.group)?;
+    let limits = api.read_json(call.request).await?;
     let parse = |field, text: Option<String>| text.map(|it| parse_bytes(field, &it)).transpose();
     let dead_letter_bytes = parse("dead_letter_bytes", limits.dead_letter_bytes)?;
     if let Some(n_bytes) = parse("state_bytes", limits.state_bytes)? {
@@ -52,7 +53,8 @@ pub(crate) async fn remove(api: Api, call: Call<RemoveGroup>) -> ApiResult<Group
 }
 
 pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<SubscriptionInfo> {
-    let (group, dry_run) = (group(call.path.group)?, call.query.dry_run);
+    let group = group(call.path.group)?;
+    let dry_run = call.query.dry_run;
     let pattern = call.path.topic.parse::<TopicPattern>().ok().filter(|it| it.prefix().is_some());
     ok(&match pattern {
         Some(pattern) => api.admin().unsubscribe_pattern(&group, &pattern, dry_run).await?,
@@ -61,13 +63,15 @@ pub(crate) async fn unsubscribe(api: Api, call: Call<Unsubscribe>) -> ApiResult<
 }
 
 pub(crate) async fn pause(api: Api, call: Call<PauseGroup>) -> ApiResult<GroupInfo> {
-    let (name, identity) = (group(call.path.group)?, call.request.identity());
+    let name = group(call.path.group)?;
+    let identity = call.request.identity();
     let Empty {} = api.read_json(call.request).await?;
     ok_for(&identity, api.admin().pause(&name).await?)
 }
 
 pub(crate) async fn resume(api: Api, call: Call<ResumeGroup>) -> ApiResult<GroupInfo> {
-    let (name, identity) = (group(call.path.group)?, call.request.identity());
+    let name = group(call.path.group)?;
+    let identity = call.request.identity();
     let Empty {} = api.read_json(call.request).await?;
     ok_for(&identity, api.admin().resume(&name).await?)
 }
@@ -85,9 +89,10 @@ pub(crate) async fn seek(api: Api, call: Call<Seek>) -> ApiResult<SeekInfo> {
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;
     let to = seek_target(position, api.handle().wall_ms())?;
-    ok(&match keep_state {
-        true => api.admin().seek_keeping_state(&name, &topic, to, dry_run).await?,
-        false => api.admin().seek(&name, &topic, to, dry_run).await?,
+    ok(&if keep_state {
+        api.admin().seek_keeping_state(&name, &topic, to, dry_run).await?
+    } else {
+        api.admin().seek(&name, &topic, to, dry_run).await?
     })
 }
 
@@ -107,7 +112,8 @@ fn seek_target(position: SeekPosition, now_ms: u64) -> Result<SeekTo, Problem> {
 }
 
 pub(crate) async fn dead_letter(api: Api, call: Call<AddDeadLetter>) -> ApiResult<DeadLetterInfo> {
-    let (name, identity) = (group(call.path.group)?, call.request.identity());
+    let name = group(call.path.group)?;
+    let identity = call.request.identity();
     let DeadLetterRequest { topic, partition, offset, reason } =
         api.read_json(call.request).await?;
     let topic = field(error_codes::WRONG_SHAPE, "topic", topic)?;

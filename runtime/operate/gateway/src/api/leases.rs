@@ -23,7 +23,8 @@ use crate::params::group;
 use crate::problem::Problem;
 
 pub(crate) async fn lease(api: Api, call: Call<routes::Lease>) -> ApiResult<LeaseInfo> {
-    let (name, caller) = (group(call.path.group)?, call.request.caller());
+    let name = group(call.path.group)?;
+    let caller = call.request.caller();
     let clearance = call.request.identity().clear_group(&name)?;
     let user_agent = call.request.http.headers().get(USER_AGENT);
     let user_agent = user_agent.and_then(|it| it.to_str().ok()).unwrap_or_default().to_owned();
@@ -110,9 +111,10 @@ fn describe<'a>(
     Consumer { group, plan, .. }: &Consumer,
 ) -> LeasedEventInfo<'a> {
     let LeasedEvent { topic, delivery, row, worker, .. } = event;
-    let state = |(row, newest): (&Row, u32)| match row.state.is_empty() {
-        true => LeasedStateInfo { version: newest, value: None },
-        false => {
+    let state = |(row, newest): (&Row, u32)| {
+        if row.state.is_empty() {
+            LeasedStateInfo { version: newest, value: None }
+        } else {
             LeasedStateInfo { version: row.version, value: serde_json::from_slice(&row.state).ok() }
         }
     };

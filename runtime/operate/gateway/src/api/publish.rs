@@ -76,7 +76,8 @@ pub(crate) async fn publish(api: Api, call: Call<Publish>) -> ApiResult<Publishe
     let wait = ReplyWait::prepare((&api, &caller), (&name, call.query), only).await?;
     // CloudEvents allows an empty batch.
     if events.is_empty() {
-        let (topic, count) = (name.into(), Some(0));
+        let topic = name.into();
+        let count = Some(0);
         return json(StatusCode::CREATED, &PublishedInfo { topic, count, ..Default::default() });
     }
     let client = caller.name(&head.headers);
@@ -155,7 +156,9 @@ async fn publish_one(
             timeout(ANSWER_TIMEOUT, receipt).await.map_err(|_| PublishError::Unknown)??;
         stored_result(stored)
     };
-    let (id, topic, warnings) = (Some(event.id.to_owned()), name.into(), warnings(&checked));
+    let id = Some(event.id.to_owned());
+    let topic = name.into();
+    let warnings = warnings(&checked);
     Ok(PublishedInfo { id, topic, result, warnings, ..Default::default() })
 }
 
@@ -192,7 +195,9 @@ async fn publish_all(
     if results.iter().all(|result| !result.is_duplicate) {
         results.clear();
     }
-    let (topic, count, warnings) = (name.into(), Some(events.len() as u64), warnings(&checked));
+    let topic = name.into();
+    let count = Some(events.len() as u64);
+    let warnings = warnings(&checked);
     let result = EventResult { partition, ..EventResult::default() };
     Ok(PublishedInfo {
         topic,
@@ -245,7 +250,7 @@ fn check_all(request: &[EventRequest<'_>], events: &[NewEvent<'_>]) -> Result<()
     let is_scheduled = |event: &&EventRequest<'_>| event.deliver_at.is_some();
     let n_scheduled = request.iter().filter(is_scheduled).count();
     if let Some(other) = request.iter().find(|event| !is_scheduled(event))
-        && 0 < n_scheduled
+        && n_scheduled > 0
     {
         let detail = "deliver_at is missing, but another event of the request has it";
         return Err(other.blame(Problem::new(error_codes::BAD_EVENT, detail)));

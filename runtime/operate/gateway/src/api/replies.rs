@@ -104,7 +104,8 @@ impl ReplyWait {
         let event = event.filter(|event| event.deliver_at.is_none());
         let event = event
             .ok_or_else(|| bad_query("`reply_from` needs a single event without `deliver_at`"))?;
-        let (node, credential) = (api.handle(), caller.credential());
+        let node = api.handle();
+        let credential = caller.credential();
         if node.topic_store().is_some_and(|store| store.address_of(topic).is_some()) {
             let detail =
                 format!("`reply_from` needs a topic of this cluster; a broker stores {topic}");

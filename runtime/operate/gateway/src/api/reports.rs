@@ -34,17 +34,21 @@ struct Checked<'a> {
 }
 
 pub(crate) async fn report(api: Api, call: Call<Report>) -> ApiResult<LeaseStateInfo> {
-    let (id, caller): (LeaseId, _) = (call.path.lease.parse()?, call.request.caller());
+    let id: LeaseId = call.path.lease.parse()?;
+    let caller = call.request.caller();
     let (report, _memory) = api.hold_json(call.request, REPORT_BYTES_MAX).await?;
     let lease = api.leases().find(&id).await?;
     let checking = Box::pin(check_report(report, (&api, &caller), &lease));
     let checked = caller.within_time_limit(api.handle(), checking).await??;
-    let (mut outcomes, mut warnings, mut refused) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut outcomes = Vec::new();
+    let mut warnings = BTreeSet::new();
+    let mut refused = Vec::new();
     let now_ms = api.handle().wall_ms();
     for Checked { idx, event, body, emitted } in checked {
         let duration = body.duration_us.map(Duration::from_micros);
         let mut refuse = |problem: Problem| {
-            let (topic, offset) = (event.topic.clone(), event.delivery.offset.get());
+            let topic = event.topic.clone();
+            let offset = event.delivery.offset.get();
             refused.push(RefusedAckInfo { topic, offset, detail: problem.detail().to_owned() });
             problem.detail().to_owned()
         };
@@ -75,9 +79,11 @@ async fn check_report<'a>(
 ) -> Result<Vec<Checked<'a>>, Problem> {
     // Reversed, because outcomes mostly keep the order of their events.
     let mut unreported: Vec<_> = lease.events.iter().enumerate().rev().collect();
-    let (mut checked, mut n_bytes) = (Vec::with_capacity(unreported.len()), 0);
+    let mut checked = Vec::with_capacity(unreported.len());
+    let mut n_bytes = 0;
     for body in report.outcomes {
-        let (topic, offset) = (body.topic.as_str(), body.offset);
+        let topic = body.topic.as_str();
+        let offset = body.offset;
         let is_it = |(_, it): &(_, &LeasedEvent)| it.delivery.offset == offset && it.topic == topic;
         let unknown = || {
             wrong(format!("{topic}@{offset} is not an event of this lease, or has two outcomes"))
@@ -91,7 +97,7 @@ async fn check_report<'a>(
                 if lease.consumer.plan.workers.is_some() && is_fault_of_handler(problem) => {}
             Err(problem) => return Err(problem.clone()),
         }
-        if REPORT_EMITTED_BYTES_MAX < n_bytes {
+        if n_bytes > REPORT_EMITTED_BYTES_MAX {
             return Err(wrong(format!(
                 "the emitted events exceed {REPORT_EMITTED_BYTES_MAX} bytes; send several reports"
             )));
@@ -197,7 +203,8 @@ fn outcome(mut body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Outco
 }
 
 fn ack(body: ReportedOutcome, emitted: Vec<Bytes>, now_ms: u64) -> Ack {
-    let (mut edits, due) = (RowEdits::default(), |delay_ms| now_ms.saturating_add(delay_ms));
+    let mut edits = RowEdits::default();
+    let due = |delay_ms| now_ms.saturating_add(delay_ms);
     if body.delete_state {
         edits.push(RowEdit::Delete);
     }

@@ -26,8 +26,10 @@ pub(crate) async fn list(api: Api, call: Call<ListScheduled>) -> ApiResult<Sched
 }
 
 pub(crate) async fn cancel(api: Api, call: Call<CancelScheduled>) -> ApiResult<CancelInfo> {
-    let (id, name) = (call.path.id, call.query.topic.map(topic).transpose()?);
-    let (caller, identity) = (call.request.caller(), call.request.identity());
+    let id = call.path.id;
+    let name = call.query.topic.map(topic).transpose()?;
+    let caller = call.request.caller();
+    let identity = call.request.identity();
     if let Some(name) = &name {
         caller.check(api.handle(), Action::Publish(name.clone())).await?;
     }

@@ -22,7 +22,9 @@ pub(crate) async fn show(api: Api, call: Call<ShowSchedule>) -> ApiResult<Schedu
 }
 
 pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<ScheduleInfo> {
-    let (caller, name, node) = (call.request.caller(), schedule(call.path.name)?, api.handle());
+    let caller = call.request.caller();
+    let name = schedule(call.path.name)?;
+    let node = api.handle();
     let identity = call.request.identity();
     let NewSchedule { cron, zone, topic, kind, key, data } = api.read_json(call.request).await?;
     if name.short() != name.as_str() {
@@ -64,7 +66,8 @@ pub(crate) async fn set(api: Api, call: Call<SetSchedule>) -> ApiResult<Schedule
 }
 
 pub(crate) async fn run(api: Api, call: Call<RunSchedule>) -> ApiResult<ScheduleInfo> {
-    let (name, identity) = (schedule(call.path.name)?, call.request.identity());
+    let name = schedule(call.path.name)?;
+    let identity = call.request.identity();
     let Empty {} = api.read_json(call.request).await?;
     ok_for(&identity, api.admin().run_schedule(&name).await?)
 }

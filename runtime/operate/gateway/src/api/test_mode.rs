@@ -17,7 +17,7 @@ const WAIT_MS_MAX: u64 = 600_000;
 pub(crate) async fn advance(api: Api, call: Call<AdvanceTime>) -> ApiResult<AdvanceInfo> {
     let AdvanceRequest { ms, wait_ms } = api.read_json(call.request).await?;
     let wait_ms = wait_ms.unwrap_or(WAIT_MS_DEFAULT);
-    if WAIT_MS_MAX < wait_ms {
+    if wait_ms > WAIT_MS_MAX {
         let detail = format!("wait_ms {wait_ms} exceeds {WAIT_MS_MAX}");
         return Err(Problem::new(error_codes::WRONG_SHAPE, detail));
     }

@@ -76,8 +76,8 @@ pub(super) fn parse_bytes(field: &str, text: &str) -> Result<Option<u64>, Proble
 }
 
 pub(crate) async fn change(api: Api, call: Call<ChangeTopic>) -> ApiResult<TopicChangeInfo> {
-    let (name, TopicSettings { age, bytes, overrun, compact }) =
-        (topic(call.path.topic)?, api.read_json(call.request).await?);
+    let name = topic(call.path.topic)?;
+    let TopicSettings { age, bytes, overrun, compact } = api.read_json(call.request).await?;
     let overrun: Option<Overrun> = field(error_codes::WRONG_SHAPE, "overrun", overrun)?;
     let age = age.as_deref().map(parse_age).transpose()?;
     let bytes = bytes.as_deref().map(|text| parse_bytes("bytes", text)).transpose()?;

@@ -82,7 +82,8 @@ fn invalid_cloud_events_are_refused_with_the_reason() {
         (json!({ "data_base64": "?" }), "not base64"),
         (json!({ "partitionkey": "a\n" }), "control character"),
     ] {
-        let (good, bad) = (envelope("1", json!({})), envelope("2", members));
+        let good = envelope("1", json!({}));
+        let bad = envelope("2", members);
         refuses(STRUCTURED, &bad.to_string(), "T0120", reason);
         refuses(BATCH, &json!([good, bad]).to_string(), "T0120", "line 2: ");
     }
@@ -125,6 +126,7 @@ fn events_inherit_the_trace_context_of_their_request_unless_they_have_their_own(
     let events = read_batch(&served, EVENTS).json();
     let context = |event: &Value| json!([event["traceparent"], event["tracestate"]]);
     let contexts: Vec<_> = events.as_array().unwrap().iter().map(context).collect();
-    let (inherited, own) = (json!(["00-hop", "a=1,b=2"]), json!(["00-own", null]));
+    let inherited = json!(["00-hop", "a=1,b=2"]);
+    let own = json!(["00-own", null]);
     assert_eq!(contexts, [inherited.clone(), own.clone(), inherited, own]);
 }

@@ -113,13 +113,15 @@ impl Served {
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let listen = "127.0.0.1:0".parse().unwrap();
-        let (token, drain_timeout) = (token.map(str::to_owned), ANSWER_TIMEOUT);
+        let token = token.map(str::to_owned);
+        let drain_timeout = ANSWER_TIMEOUT;
         let options =
             GatewayOptions { listen, token, tls: None, routes_listen: Some(listen), drain_timeout };
         let shutdown = async move { drop(ended.await) };
         let running = serve(options, Arc::clone(&admin), routes, shutdown).unwrap();
         let addr = running.local_addr();
-        let (running, end) = (Some(running), Some(end));
+        let running = Some(running);
+        let end = Some(end);
         let served = Self {
             addr,
             admin,

@@ -53,8 +53,8 @@ fn no_route_ignores_an_unknown_parameter() {
 fn relay(node: &Served, topic: &str) -> Value {
     let mut lease =
         node.post("/v1/groups/relay/lease", r#"{"topics":["jobs"],"wait_ms":30000}"#).json();
-    let (event, emit) =
-        (lease["events"][0].take(), json!([{"topic": topic, "type": "a.v1", "data": 1}]));
+    let event = lease["events"][0].take();
+    let emit = json!([{"topic": topic, "type": "a.v1", "data": 1}]);
     let report = json!({"outcomes": [{"topic": "jobs", "offset": event["offset"], "outcome": "ack", "emit": emit}]});
     let path = format!("/v1/leases/{}", lease["lease"].as_str().unwrap());
     assert_eq!(node.post(&path, &report.to_string()).status, 200);

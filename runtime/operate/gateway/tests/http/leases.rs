@@ -36,7 +36,8 @@ pub(crate) fn leased(answer: &Answer) -> (String, (u64, u64)) {
 
 /// A report with one outcome, which has these fields in addition to its position.
 pub(crate) fn report(offset: u64, mut fields: Value) -> String {
-    (fields["topic"], fields["offset"]) = ("users".into(), offset.into());
+    fields["topic"] = "users".into();
+    fields["offset"] = offset.into();
     json!({"outcomes": [fields]}).to_string()
 }
 

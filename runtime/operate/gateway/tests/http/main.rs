@@ -80,7 +80,8 @@ fn events_come_back() {
     assert_eq!(first["time"], "2026-01-02T03:04:05.678Z");
     assert_eq!(page["events"][1]["id"].as_str().map(str::len), Some(36), "an id was made");
 
-    let (mut from, mut data) = (0, Vec::new());
+    let mut from = 0;
+    let mut data = Vec::new();
     loop {
         let path = format!("{EVENTS}?from={from}&limit=10");
         let page = served.ask("GET", &path, "accept: application/x-ndjson\r\n", "");
@@ -331,7 +332,8 @@ fn an_id_is_stored_once() {
     assert_eq!(one("a"), json!({"id": "a", "topic": "users", "offset": 0, "duplicate": true}));
 
     let lines = [Some("a"), Some("b"), None, Some("b"), Some("c")].map(event).join("\n");
-    let (new, old) = (|n| json!({"offset": n}), |n| json!({"offset": n, "duplicate": true}));
+    let new = |n| json!({"offset": n});
+    let old = |n| json!({"offset": n, "duplicate": true});
     let events = [old(0), new(1), new(2), old(1), new(3)];
     let expected = json!({"topic": "users", "first_offset": 0, "count": 5, "events": events});
     assert_eq!(served.post_lines(EVENTS, &lines).json(), expected);
@@ -426,11 +428,11 @@ fn metrics_have_their_names_and_are_current() {
         assert_eq!(served.post(EVENTS, &event.to_string()).status, 201);
     }
     metrics_when(&served, LAG, |lag| lag == 1.0);
-    let first = metrics_when(&served, OLDEST, |seconds| 0.0 < seconds);
+    let first = metrics_when(&served, OLDEST, |seconds| seconds > 0.0);
     assert!(value(&first, OLDEST) < 60.0, "{first}");
     release.send(true).unwrap();
     metrics_when(&served, LAG, |lag| lag == 0.0);
-    let text = metrics_when(&served, "tidings_log_bytes", |n_bytes| 0.0 < n_bytes);
+    let text = metrics_when(&served, "tidings_log_bytes", |n_bytes| n_bytes > 0.0);
 
     let version = env!("CARGO_PKG_VERSION");
     for (name, expected) in [
@@ -454,11 +456,11 @@ fn metrics_have_their_names_and_are_current() {
     ] {
         assert_eq!(value(&text, name), expected, "{name} in\n{text}");
     }
-    assert!(0.0 <= value(&text, r#"tidings_in_flight_bytes{stage="write"}"#), "{text}");
+    assert!(value(&text, r#"tidings_in_flight_bytes{stage="write"}"#) >= 0.0, "{text}");
     for name in ["publish", "commit", "fsync"] {
         let of = |what| value(&text, &format!("tidings_{name}_duration_seconds_{what}"));
-        assert!(1.0 <= of("count"), "{text}");
-        assert!(0.0 < of("sum") && of("sum") < 60.0 * of("count"), "{text}");
+        assert!(of("count") >= 1.0, "{text}");
+        assert!(of("sum") > 0.0 && of("sum") < 60.0 * of("count"), "{text}");
     }
 }
 
@@ -630,7 +632,9 @@ fn blocked_services_block_only_themselves() {
     let released = Arc::new(Mutex::new(released));
     let (finished, has_finished) = channel();
     let block = move || {
-        let (begun, released, finished) = (begun.clone(), Arc::clone(&released), finished.clone());
+        let begun = begun.clone();
+        let released = Arc::clone(&released);
+        let finished = finished.clone();
         async move {
             begun.send(()).unwrap();
             released.lock().unwrap().recv().unwrap();
@@ -673,7 +677,8 @@ fn ending_cuts_nothing_off() {
     let (begun, has_begun) = channel();
     let (release, released) = watch::channel(false);
     let wait = move || {
-        let (begun, mut released) = (begun.clone(), released.clone());
+        let begun = begun.clone();
+        let mut released = released.clone();
         async move {
             begun.send(()).unwrap();
             released.wait_for(|&released| released).await.unwrap();
@@ -712,8 +717,8 @@ fn unused_groups_and_topics_are_removed() {
     assert_eq!(served.post(EVENTS, &event).status, 201);
     let core = served.core.as_ref().unwrap();
     let command = |command| served.services_runtime.block_on(core.command(command)).unwrap();
-    let (name, topics) =
-        (GroupName::new("former").unwrap(), vec![TopicName::new("users").unwrap()]);
+    let name = GroupName::new("former").unwrap();
+    let topics = vec![TopicName::new("users").unwrap()];
     let created = command(Command::CreateGroup {
         name,
         topics,
@@ -727,7 +732,8 @@ fn unused_groups_and_topics_are_removed() {
     assert_eq!(change(r#"{"overrun":"lose"}"#).status, 422);
 
     let delete = |path: &str| served.ask("DELETE", path, "", "");
-    let (node, incarnation) = (NodeId::new(9), Incarnation::new(1));
+    let node = NodeId::new(9);
+    let incarnation = Incarnation::new(1);
     command(Command::JoinGroup { group, node, incarnation });
     for path in ["/v1/topics/users", "/v1/groups/former"] {
         assert_eq!(delete(path).status, 409, "{path}");

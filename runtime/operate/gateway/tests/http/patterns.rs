@@ -46,8 +46,8 @@ impl<'a> Team<'a> {
         let mut leases = (0..600).map(|_| self.post(LEASE, request).json());
         let lease =
             leases.find(|it| it["events"] != json!([]) || pause()).expect("no event has come");
-        let (id, event) =
-            (lease["lease"].as_str().unwrap_or_else(|| panic!("{lease}")), &lease["events"][0]);
+        let id = lease["lease"].as_str().unwrap_or_else(|| panic!("{lease}"));
+        let event = &lease["events"][0];
         let outcome = json!({"topic": event["topic"], "offset": event["offset"], "outcome": "ack"});
         assert_eq!(
             self.post(&format!("/v1/leases/{id}"), &json!({"outcomes": [outcome]})).status,
@@ -85,8 +85,8 @@ fn a_team_creates_topics_only_under_its_prefix() {
 #[test]
 fn a_pattern_gets_the_later_topics_of_its_credential_at_every_node() {
     let nodes = Served::start_cluster();
-    let (team, other) =
-        (Team::new(&nodes[0], "team", "orders.*"), Team::new(&nodes[0], "other", "*"));
+    let team = Team::new(&nodes[0], "team", "orders.*");
+    let other = Team::new(&nodes[0], "other", "*");
     let refusal = team.post(LEASE, &request("users.*"));
     assert!(
         refusal.status == 403 && refusal.text().contains("'mail=users.*'"),
@@ -125,7 +125,8 @@ fn withdraw_canary(
     let own = json!({"topic": "users", "type": "a.v1"});
     let version =
         |id, handlers| json!({"client": {"id": id}, "plan": {"handlers": handlers}, "wait_ms": 0});
-    let (old, canary) = (version("old", json!([own])), version("canary", json!([own, handler])));
+    let old = version("old", json!([own]));
+    let canary = version("canary", json!([own, handler]));
     let remedy = || node.ask(method, path, "content-type: application/json\r\n", body).status;
     assert_eq!(team.post(LEASE, &canary).status, 200);
     assert_eq!(remedy(), 409, "the canary runs");

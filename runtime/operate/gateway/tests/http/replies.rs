@@ -70,7 +70,8 @@ fn each_outcome_reaches_the_callers_at_every_node() {
 fn a_pending_request_is_answered_only_to_its_credential() {
     let node = Served::start_in_memory();
     create_group(&node);
-    let (web, other) = (publisher(&node, "web"), publisher(&node, "other"));
+    let web = publisher(&node, "web");
+    let other = publisher(&node, "other");
     let first = ask(&node, &web, None, 0);
     let pending = first.json();
     assert_eq!((first.status, &pending["outcome"]), (202, &json!("pending")));
@@ -86,8 +87,8 @@ fn a_pending_request_is_answered_only_to_its_credential() {
 fn a_refused_request_stores_nothing() {
     let node = Served::start_in_memory();
     create_group(&node);
-    let (event, later) =
-        (r#"{"type":"a.v1","data":1}"#, r#"{"type":"a.v1","data":1,"deliver_at":"1m"}"#);
+    let event = r#"{"type":"a.v1","data":1}"#;
+    let later = r#"{"type":"a.v1","data":1,"deliver_at":"1m"}"#;
     for (query, body, code) in [
         ("reply_from=nobody", event, "T0301"),
         ("reply_from=mail&wait_ms=30001", event, "T0208"),
@@ -100,7 +101,8 @@ fn a_refused_request_stores_nothing() {
     assert_eq!(node.post("/v1/topics", r#"{"name":"unread"}"#).status, 201);
     assert_eq!(node.post("/v1/topics/unread/events?reply_from=mail", event).code(), "T0301");
 
-    let (shares, greedy) = (node.admin.node().shares(), CredentialName::new("greedy").unwrap());
+    let shares = node.admin.node().shares();
+    let greedy = CredentialName::new("greedy").unwrap();
     let mut waiting = shares.reservation(&greedy, Share::WaitingRequests, WAITING_REQUESTS_MAX);
     waiting.grow(WAITING_REQUESTS_MAX / 4).unwrap();
     assert_eq!(ask(&node, &publisher(&node, "greedy"), None, 0).code(), "T0150");
@@ -115,7 +117,8 @@ fn a_refused_request_stores_nothing() {
 fn a_pending_request_is_awaited_by_its_position() {
     let nodes = Served::start_cluster();
     create_group(&nodes[0]);
-    let (web, other) = (publisher(&nodes[0], "web"), publisher(&nodes[0], "other"));
+    let web = publisher(&nodes[0], "web");
+    let other = publisher(&nodes[0], "other");
     let pending = ask(&nodes[0], &web, Some("a&b"), 0);
     let location = "/v1/topics/users/events/0/reply?reply_from=mail&id=a%26b";
     assert_eq!(pending.status, 202);

@@ -32,7 +32,8 @@ impl Person {
     ) -> Self {
         let mut new = json!({"role": role});
         if let Some((group, topic)) = own {
-            (new["consume"], new["own"]) = (json!({group: [topic]}), json!([topic]));
+            new["consume"] = json!({group: [topic]});
+            new["own"] = json!([topic]);
         }
         Self::with(node, name, new)
     }
@@ -179,7 +180,8 @@ fn plant_data(node: &Served, admin: &Person) {
         json!({"outcome": "retry", "error": PRIVATE, "delay_ms": 3_600_000}),
     ];
     for (offset, outcome) in (0..).zip(outcomes) {
-        let (id, key) = (format!("e{offset}"), format!("k{}", offset / 2));
+        let id = format!("e{offset}");
+        let key = format!("k{}", offset / 2);
         let headers = [["street", PRIVATE]];
         publish(
             &json!({"id": id, "type": "a.v1", "key": key, "data": PRIVATE, "headers": headers}),
@@ -201,7 +203,8 @@ fn plant_data(node: &Served, admin: &Person) {
 fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
     let nodes = Served::start_cluster_with(&[obedient(watch::channel(true).1)]);
     let node = nodes.iter().find(|it| !it.admin.node().is_leader()).unwrap();
-    let (own, other) = (Some(("mail", "users")), Some(("billing", "orders")));
+    let own = Some(("mail", "users"));
+    let other = Some(("billing", "orders"));
     let people = [
         ("admin", "admin", None),
         ("program", "service", own),
@@ -218,7 +221,8 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
         ShowState ListStates ListDeadLetters ListDeadLettersOfGroup ShowDeadLetter ListSchedules ShowSchedule Watch";
     let mut wrong = Vec::new();
     for (&route, person) in Route::ALL.iter().flat_map(|it| people.iter().map(move |by| (it, by))) {
-        let (name, (status, text)) = (person.name, person.try_route(node, route));
+        let name = person.name;
+        let (status, text) = person.try_route(node, route);
         let is_allowed = is_allowed(route, name);
         let is_status_right = match route {
             _ if !is_allowed => status == 403 && text.contains(&format!("credential {name} ")),
@@ -228,11 +232,12 @@ fn every_route_admits_exactly_its_roles_and_shows_them_only_their_data() {
             ExportEvents | ExportRows | ExportEntries => status == 400,
             _ => status == if route.method() == "GET" { 200 } else { 400 },
         };
-        let is_shown_rightly = |data, readers: &str, routes: &str| match readers.contains(name)
-            && is_allowed
-        {
-            true => text.contains(data) || routes.split(' ').all(|it| it != format!("{route:?}")),
-            false => !text.contains(data),
+        let is_shown_rightly = |data, readers: &str, routes: &str| {
+            if readers.contains(name) && is_allowed {
+                text.contains(data) || routes.split(' ').all(|it| it != format!("{route:?}"))
+            } else {
+                !text.contains(data)
+            }
         };
         if !(is_status_right
             && is_shown_rightly(PRIVATE, "admin reader owner program", with_data)
@@ -315,7 +320,8 @@ fn a_request_that_holds_back_its_body_does_not_outlive_its_role() {
     let heir = r#"{"name":"heir","role":"admin"}"#;
     let begin = |name, request: &str| {
         let headers = Person::new(&node, name, "admin", None).headers;
-        let (mut stream, n_bytes) = (node.connect(), heir.len());
+        let mut stream = node.connect();
+        let n_bytes = heir.len();
         let wait = "connection: close\r\nexpect: 100-continue\r\n";
         write!(stream, "{request} HTTP/1.1\r\n{wait}content-length: {n_bytes}\r\n{headers}\r\n")
             .unwrap();

@@ -18,7 +18,8 @@ fn set(node: &Served, path: &str, fields: &Value) -> Answer {
 
 #[test]
 fn an_operator_sets_runs_and_removes_a_schedule() {
-    let (node, fields) = (served(), json!({"data": {"pages": 3}}));
+    let node = served();
+    let fields = json!({"data": {"pages": 3}});
     let first = set(&node, REPORT, &fields).json();
     assert!(first["next_at"].as_str().unwrap().ends_with("-02-29T02:00:00+09:00"), "{first}");
     assert_eq!(set(&node, REPORT, &fields).json(), first);

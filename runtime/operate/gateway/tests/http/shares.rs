@@ -40,7 +40,8 @@ impl Client {
 
     /// Sends a publish that declares `n_bytes`, and keeps its connection open.
     fn begin(&self, node: &Served, n_bytes: usize, body: &str) -> TcpStream {
-        let (mut stream, headers) = (node.connect(), &self.headers);
+        let mut stream = node.connect();
+        let headers = &self.headers;
         let request =
             format!("POST {EVENTS} HTTP/1.1\r\ncontent-length: {n_bytes}\r\n{headers}\r\n{body}");
         stream.write_all(request.as_bytes()).unwrap();
@@ -221,8 +222,10 @@ fn costly_work_holds_up_only_its_own_credential() {
     assert_eq!(node.ask("PUT", SCHEMA, JSON, r#"{"pattern":"^a"}"#).status, 200);
     let (started, starts) = channel();
     let block = |name| {
-        let ((release, released), started) = (channel::<()>(), started.clone());
-        let (handle, name) = (node.admin.node().clone(), CredentialName::new(name).unwrap());
+        let (release, released) = channel::<()>();
+        let started = started.clone();
+        let handle = node.admin.node().clone();
+        let name = CredentialName::new(name).unwrap();
         let work = move || started.send(()).is_ok() && released.recv().is_ok();
         node.admin.node().core().spawn(async move { handle.turns().run(Some(&name), work).await });
         release

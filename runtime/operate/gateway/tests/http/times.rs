@@ -14,8 +14,8 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// A node with the topic `users`, and the group `readers`, which handles nothing.
 fn with_idle_group() -> Served {
     let served = Served::start_in_memory();
-    let (name, topics) =
-        (GroupName::new("readers").unwrap(), vec![TopicName::new("users").unwrap()]);
+    let name = GroupName::new("readers").unwrap();
+    let topics = vec![TopicName::new("users").unwrap()];
     let create = Command::CreateGroup {
         name,
         topics,
@@ -33,7 +33,8 @@ fn now_ms(served: &Served) -> u64 {
 /// Publishes an event with these fields, and returns the response.
 #[track_caller]
 fn publish(served: &Served, mut event: Value) -> Value {
-    (event["type"], event["data"]) = (json!("a.v1"), json!(1));
+    event["type"] = json!("a.v1");
+    event["data"] = json!(1);
     let stored = served.post(EVENTS, &event.to_string());
     assert_eq!(stored.status, 201, "{}", stored.text());
     stored.json()
@@ -48,7 +49,8 @@ fn try_seek(served: &Served, to: &str) -> Value {
 #[test]
 fn seek_ignores_the_times_of_publishers() {
     let served = with_idle_group();
-    let (now, yesterday) = (now_ms(&served), now_ms(&served) - 24 * HOUR_MS);
+    let now = now_ms(&served);
+    let yesterday = now_ms(&served) - 24 * HOUR_MS;
     for time_ms in [now, now, now, yesterday, yesterday, yesterday, yesterday, now] {
         publish(&served, json!({"time": time_text(time_ms)}));
     }

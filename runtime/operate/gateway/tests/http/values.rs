@@ -13,7 +13,8 @@ use crate::common::Served;
 use crate::{EVENTS, served};
 
 fn stored(served: &Served, topic: &str) -> Vec<Event> {
-    let (topic, mut events) = (TopicName::new(topic).unwrap(), Vec::new());
+    let topic = TopicName::new(topic).unwrap();
+    let mut events = Vec::new();
     loop {
         let read = served.admin.read(&topic, Offset::new(events.len() as u64), 100);
         match served.services_runtime.block_on(read).unwrap() {
@@ -46,7 +47,8 @@ fn events_can_be_published_as_they_were_read() {
     ];
     for (number, payload) in payloads.into_iter().enumerate() {
         let id = &format!("e{number}");
-        let (key, headers) = ("ü".as_bytes(), b"\x01\0\x02\0abc");
+        let key = "ü".as_bytes();
+        let headers = b"\x01\0\x02\0abc";
         let event = NewEvent { id, kind: "a.v1", key, time_ms: 5, headers, payload };
         let publish = publisher.publish(topic, &event, DuplicateCheck::Id);
         served.services_runtime.block_on(publish).unwrap();
@@ -57,7 +59,8 @@ fn events_can_be_published_as_they_were_read() {
         let answer = served.post_lines("/v1/topics/copy/events", line);
         assert_eq!(answer.status, 201, "{line:.200}: {}", answer.text());
     }
-    let (events, copies) = (stored(&served, "users"), stored(&served, "copy"));
+    let events = stored(&served, "users");
+    let copies = stored(&served, "copy");
     assert_eq!((events.len(), copies.len()), (payloads.len(), payloads.len()));
     for (event, copy) in events.iter().zip(&copies) {
         let shown = String::from_utf8_lossy(copy.payload());

@@ -71,7 +71,8 @@ impl<'a> Appender<'a> {
         topic: TopicId,
     ) -> Result<Self, Failure> {
         loop {
-            let (name, cell) = (bridge.source(), bridge.cell);
+            let name = bridge.source();
+            let cell = bridge.cell;
             let found = node.read_state(move |state| {
                 (state.source(&name), cell.and_then(|cell| SharedTopic::find(state, cell, topic)))
             });
@@ -82,7 +83,8 @@ impl<'a> Appender<'a> {
             }
             let bookmarks =
                 Bookmarks::decode(&bridge.config.read, R::HAS_ORDERED_TIMES, &source.bookmarks)?;
-            let (n_commits, uncommitted) = (source.position, Uncommitted::after(source.position));
+            let n_commits = source.position;
+            let uncommitted = Uncommitted::after(source.position);
             let erased = node.erased_keys().await?;
             return Ok(Self {
                 bridge,
@@ -136,7 +138,8 @@ impl<'a> Appender<'a> {
     }
 
     fn decode<'m>(&self, messages: &'m [Message], binding: Binding) -> Vec<Arrival<'m>> {
-        let (events_of, config) = (decoder(self.bridge, binding), &self.bridge.config);
+        let events_of = decoder(self.bridge, binding);
+        let config = &self.bridge.config;
         let arrive = |message| {
             let stamped =
                 self.shared.as_ref().and_then(|it| Some((it, Stamp::of(message, &config.read)?)));
@@ -212,7 +215,8 @@ impl<'a> Appender<'a> {
         }
         let topic = self.push_report(position, reason, fields).await?;
         self.uncommitted.n_refused += 1;
-        let (mut id, time_ms) = ([0; ID_BYTES], self.node.wall_ms());
+        let mut id = [0; ID_BYTES];
+        let time_ms = self.node.wall_ms();
         match kept_payload(received, self.node.publisher().new_id(time_ms, &mut id), time_ms) {
             Some(event) => self.push(topic, (&event, DuplicateCheck::Off)).await,
             None => Ok(()),
@@ -226,8 +230,9 @@ impl<'a> Appender<'a> {
         reason: &str,
         fields: &Fields,
     ) -> Result<TopicId, Failure> {
-        let (publisher, mut id, time_ms) =
-            (self.node.publisher(), [0; ID_BYTES], self.node.wall_ms());
+        let publisher = self.node.publisher();
+        let mut id = [0; ID_BYTES];
+        let time_ms = self.node.wall_ms();
         let topic = publisher.topic(&self.bridge.refused_topic()).await?;
         let report = refusal::report(position, reason, fields).to_string();
         let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &report, fields);
@@ -258,11 +263,12 @@ impl<'a> Appender<'a> {
         taken.batch.end_at(self.n_commits, changes);
         let n_duplicates = self.node.append_from_source(&self.bridge.source(), taken.batch).await?;
 
-        let (status, topic) = (&self.bridge.status, self.topic);
+        let status = &self.bridge.status;
+        let topic = self.topic;
         taken.losses.into_iter().for_each(|loss| status.lost(loss));
         (0..taken.n_refused).for_each(|_| status.refused());
         status.repeated(taken.n_repeated + n_duplicates);
-        if 0 < taken.n_events {
+        if taken.n_events > 0 {
             let newest =
                 self.node.read_state(move |state| state.topic(topic)?.end.get().checked_sub(1));
             let at = (taken.position, newest.await.unwrap_or_default());

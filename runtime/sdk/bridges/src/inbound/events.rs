@@ -20,9 +20,12 @@ pub(super) fn decoder(bridge: &Bridge, binding: Binding) -> impl Fn(&Message) ->
         kind => kind.to_owned(),
     };
     let source = bridge.group();
-    move |message| match message.is_instruction {
-        true => Vec::new(),
-        false => Received::all(message, &binding, (&kind, source.as_str())),
+    move |message| {
+        if message.is_instruction {
+            Vec::new()
+        } else {
+            Received::all(message, &binding, (&kind, source.as_str()))
+        }
     }
 }
 
@@ -60,7 +63,8 @@ pub(super) fn kept_payload<'a>(
     id: &'a str,
     time_ms: u64,
 ) -> Option<NewEvent<'a>> {
-    let (key, payload) = (refusal::key_of(&received.fields), &received.fields.payload);
+    let key = refusal::key_of(&received.fields);
+    let payload = &received.fields.payload;
     let event = NewEvent { id, kind: REFUSED_PAYLOAD_KIND, key, time_ms, headers: b"", payload };
-    (REFUSED_BYTES_MAX < payload.len() && event.check().is_ok()).then_some(event)
+    (payload.len() > REFUSED_BYTES_MAX && event.check().is_ok()).then_some(event)
 }

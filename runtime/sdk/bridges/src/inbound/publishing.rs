@@ -39,10 +39,11 @@ pub(super) async fn publish<R: Reader>(
             Err(reason) => batch.refused.push((reason, received)),
         }
     }
-    let (began, mut backoff) = (Instant::now(), Backoff::new());
+    let began = Instant::now();
+    let mut backoff = Backoff::new();
     // A new connection would not help, and some brokers count how often they deliver a message.
     while let Err(failure) = batch.store(bridge, &node.publisher(), topic).await {
-        if R::HOLD_TIME <= began.elapsed() {
+        if began.elapsed() >= R::HOLD_TIME {
             return Err(failure);
         }
         interrupted(bridge, &failure, &mut backoff).await;
@@ -122,10 +123,11 @@ impl Batch {
 
 /// The first events, as many as one request can have.
 pub(crate) fn first_request(events: &[Received]) -> Vec<NewEvent<'_>> {
-    let (mut batch, mut n_bytes) = (Vec::with_capacity(events.len()), 0);
+    let mut batch = Vec::with_capacity(events.len());
+    let mut n_bytes = 0;
     for event in events.iter().map(Received::event) {
         n_bytes += event.encoded_bytes();
-        if EVENT_BYTES_MAX < n_bytes && !batch.is_empty() {
+        if n_bytes > EVENT_BYTES_MAX && !batch.is_empty() {
             break;
         }
         batch.push(event);
@@ -144,7 +146,8 @@ pub(crate) async fn refuse(
     let topic = publisher.topic(topic).await?;
     let Received { position, fields, .. } = received;
     let payload = refusal::report(position, reason, fields).to_string();
-    let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
+    let mut id = [0; ID_BYTES];
+    let time_ms = publisher.wall_ms();
     let event = refusal::event(publisher.new_id(time_ms, &mut id), time_ms, &payload, fields);
     publisher.publish_all(topic, &[event], &[]).await?;
     note_refused(bridge, reason, received);
@@ -162,7 +165,8 @@ async fn keep_payload(
     topic: &TopicName,
     received: &Received,
 ) -> Result<(), Failure> {
-    let (mut id, time_ms) = ([0; ID_BYTES], publisher.wall_ms());
+    let mut id = [0; ID_BYTES];
+    let time_ms = publisher.wall_ms();
     let id = publisher.new_id(time_ms, &mut id);
     let Some(event) = kept_payload(received, id, time_ms) else { return Ok(()) };
     match publisher.publish_all(publisher.topic(topic).await?, &[event], &[]).await {

@@ -98,7 +98,8 @@ impl FixedConsumer {
     }
 
     pub(super) fn assign(&self, starts: Vec<EventPosition>) -> Result<(), BrokerError> {
-        let (client, starts) = (&self.member.client, self.member.list(starts.into_iter()));
+        let client = &self.member.client;
+        let starts = self.member.list(starts.into_iter());
         // The claim of a cell is a group, which exists only with a commit.
         if self.cell.is_some() {
             log_refused(client.commit(&starts, CommitMode::Sync));

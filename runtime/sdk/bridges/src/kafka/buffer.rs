@@ -57,11 +57,12 @@ impl Buffer {
     }
 
     pub(super) const fn is_full(&self) -> bool {
-        BATCH_MESSAGES <= self.n_messages || BYTES_MAX <= self.n_bytes
+        self.n_messages >= BATCH_MESSAGES || self.n_bytes >= BYTES_MAX
     }
 
     pub(super) fn take(&mut self) -> Batch {
-        (self.n_messages, self.n_bytes) = (0, 0);
+        self.n_messages = 0;
+        self.n_bytes = 0;
         mem::take(&mut self.batch)
     }
 }

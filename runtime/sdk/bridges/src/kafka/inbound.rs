@@ -64,7 +64,8 @@ impl Reader for KafkaReader {
             spawn(bridge, move || poll_all(&member, None, &to_reader, &positions))?;
             return Ok(Self { batches, stored, is_cell, read_ahead_max: READ_AHEAD_MAX });
         };
-        let ((to_task, survey), (to_thread, starts)) = (oneshot::channel(), oneshot::channel());
+        let (to_task, survey) = oneshot::channel();
+        let (to_thread, starts) = oneshot::channel();
         let consumer = FixedConsumer::new(bridge, claim)?;
         let new_claim = claim.filter(|_| bookmarks.is_first_read());
         // A send fails only if the other side has given up.
@@ -120,7 +121,8 @@ fn poll_all(
     batches: &async_mpsc::Sender<Polled>,
     stored: &Receiver<Vec<EventPosition>>,
 ) {
-    let (mut n_uncommitted, mut counted) = (0, Instant::now());
+    let mut n_uncommitted = 0;
+    let mut counted = Instant::now();
     loop {
         loop {
             match stored.try_recv() {
@@ -134,11 +136,11 @@ fn poll_all(
         }
         // Auto-commit is asynchronous. This commit blocks while the broker is away, so that prefetched messages
         // are not all stored now and again after the outage. Polling must go on after an error, for rebalances.
-        if BATCH_MESSAGES <= n_uncommitted && n_partitions.is_none() {
+        if n_uncommitted >= BATCH_MESSAGES && n_partitions.is_none() {
             log_refused(member.client.commit_consumer_state(CommitMode::Sync));
             n_uncommitted = 0;
         }
-        if let Some(known) = n_partitions.filter(|_| COUNT_INTERVAL <= counted.elapsed()) {
+        if let Some(known) = n_partitions.filter(|_| counted.elapsed() >= COUNT_INTERVAL) {
             let has_changed = member.n_partitions().is_ok_and(|found| found != known);
             member.reports().has_topic_changed.fetch_or(has_changed, Ordering::Relaxed);
             counted = Instant::now();
@@ -157,7 +159,8 @@ fn poll_all(
 
 /// All messages that have arrived; `None` if there are none for a moment.
 fn poll_batch(member: &Member<Reports>) -> Result<Option<Batch>, BrokerError> {
-    let (mut batch, mut n_bytes) = (Batch::new(), 0);
+    let mut batch = Batch::new();
+    let mut n_bytes = 0;
     member.poll(POLL_TIMEOUT, |message| {
         member.reports().n_open.fetch_add(1, Ordering::Relaxed);
         n_bytes += message.payload.len();

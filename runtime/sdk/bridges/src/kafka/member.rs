@@ -129,7 +129,9 @@ fn to_message(message: &BorrowedMessage<'_>) -> Message {
         time_ms: message.timestamp().to_millis(),
         headers: headers.unwrap_or_default(),
     };
-    let (topic, partition, offset) = (message.topic(), message.partition(), message.offset());
+    let topic = message.topic();
+    let partition = message.partition();
+    let offset = message.offset();
     let position = format!("kafka:{topic}:{partition}:{offset}");
     let at = EventPosition::new(partition.unsigned_abs(), offset.unsigned_abs());
     Message { position, at, partition: Some(at.partition), error, ..record.into_message() }

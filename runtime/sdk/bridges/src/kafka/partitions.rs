@@ -134,7 +134,7 @@ impl<'a> Poller<'a> {
                 self.joining = None;
                 self.change(change)?;
             }
-            if self.joining.is_some_and(|since| JOIN_MAX < since.elapsed()) {
+            if self.joining.is_some_and(|since| since.elapsed() > JOIN_MAX) {
                 return Err(BrokerError::Unreachable(
                     "the consumer group does not answer".to_owned(),
                 ));
@@ -162,7 +162,7 @@ impl<'a> Poller<'a> {
     /// This process owns its partitions for a while longer.
     fn extend(&mut self) -> Result<(), BrokerError> {
         let now = Instant::now();
-        if SUSPENDED_MAX < now.duration_since(mem::replace(&mut self.polled, now)) {
+        if now.duration_since(mem::replace(&mut self.polled, now)) > SUSPENDED_MAX {
             return Err(BrokerError::Unreachable("this process was suspended".to_owned()));
         }
         let mut partitions = self.feed.partitions();
@@ -255,14 +255,14 @@ impl<'a> Poller<'a> {
         let leaving: Vec<_> = numbers(partitions).collect();
         let n_unfinished = self.feed.n_unfinished(&leaving);
         let is_late = hand_over.is_overdue(n_unfinished, Instant::now());
-        if !is_late && 0 < n_unfinished {
+        if !is_late && n_unfinished > 0 {
             return Ok(());
         }
         let partitions = partitions.clone();
         // Releasing commits the positions that were stored last.
         self.store_positions();
         let positions = self.member.list(self.positions(leaving.iter().copied()));
-        if 0 < positions.count() {
+        if positions.count() > 0 {
             let committed = self.member.client.commit(&positions, CommitMode::Sync);
             // The coordinator refuses the commit while members join.
             if let Err(error) = committed
@@ -344,9 +344,10 @@ impl<'a> Poller<'a> {
             return Ok(());
         }
         let owned = self.member.client.assignment().map_err(unreachable)?;
-        let changed = match is_paused {
-            true => self.member.client.pause(&owned),
-            false => self.member.client.resume(&owned),
+        let changed = if is_paused {
+            self.member.client.pause(&owned)
+        } else {
+            self.member.client.resume(&owned)
         };
         self.is_paused = is_paused;
         changed.map_err(unreachable)

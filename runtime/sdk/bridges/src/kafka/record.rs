@@ -84,7 +84,7 @@ impl Record {
         Self {
             key: binary_key.flatten().or_else(|| (!key.is_empty()).then(|| key.into())),
             payload: (!is_tombstone).then(|| message.payload.clone()),
-            time_ms: message.header(TIMESTAMP).and_then(|ms| ms.parse().ok()).filter(|ms| 0 < *ms),
+            time_ms: message.header(TIMESTAMP).and_then(|ms| ms.parse().ok()).filter(|ms| *ms > 0),
             headers: message.headers.iter().filter(|it| !is_mark(&it.0)).map(restore).collect(),
         }
     }
@@ -93,7 +93,7 @@ impl Record {
 /// Keeps the timestamp of a record for a bridge that writes it again. Other events get the time of
 /// sending, because Kafka's retention would delete an event with an old time at once.
 pub(super) fn with_timestamp(mut message: Message) -> Message {
-    if 0 < message.time_ms {
+    if message.time_ms > 0 {
         message.headers.push((TIMESTAMP.to_owned(), message.time_ms.to_string()));
     }
     message
@@ -171,29 +171,30 @@ mod tests {
     }
 
     proptest! {
-        /// A record that goes in and out through bridges only gains attributes.
-        #[test]
-        fn a_record_leaves_as_it_came(
-            (key, payload) in (bytes(), bytes()),
-            time_ms in 1..4_000_000_000_000_i64,
-            plain in vec((select(vec!["count", "source", "data", "X Y", ""]), bytes()), 0..6),
-            attributes in select(vec![
-                vec![],
-                vec![("ce_id", "a b"), ("ce_partitionkey", "k"), ("ce_time", "2020-01-02T03:04:05.678Z")],
-            ]),
-        ) {
-            let attributes = attributes.into_iter().map(|(name, value)| (name, Some(value.into())));
-            let headers = attributes.chain(plain).map(|(name, value)| (name.to_owned(), value));
-            let (payload, time_ms) = (payload.map(Bytes::from), Some(time_ms));
-            let mut came = Record { key, payload, time_ms, headers: headers.collect() };
-            let message = with_timestamp(came.clone().into_message());
-            let message = Message { position: "p".to_owned(), ..message };
-            let mut left = Record::of(&pass(&message, &Binding::KAFKA));
-            left.headers.retain(|(name, _)| came.headers.iter().any(|(own, _)| own == name));
-            for record in [&mut left, &mut came] {
-                record.headers.sort_by(|(left, _), (right, _)| left.cmp(right));
+            /// A record that goes in and out through bridges only gains attributes.
+            #[test]
+            fn a_record_leaves_as_it_came(
+                (key, payload) in (bytes(), bytes()),
+                time_ms in 1..4_000_000_000_000_i64,
+                plain in vec((select(vec!["count", "source", "data", "X Y", ""]), bytes()), 0..6),
+                attributes in select(vec![
+                    vec![],
+                    vec![("ce_id", "a b"), ("ce_partitionkey", "k"), ("ce_time", "2020-01-02T03:04:05.678Z")],
+                ]),
+            ) {
+                let attributes = attributes.into_iter().map(|(name, value)| (name, Some(value.into())));
+                let headers = attributes.chain(plain).map(|(name, value)| (name.to_owned(), value));
+                let payload = payload.map(Bytes::from);
+    let time_ms = Some(time_ms);
+                let mut came = Record { key, payload, time_ms, headers: headers.collect() };
+                let message = with_timestamp(came.clone().into_message());
+                let message = Message { position: "p".to_owned(), ..message };
+                let mut left = Record::of(&pass(&message, &Binding::KAFKA));
+                left.headers.retain(|(name, _)| came.headers.iter().any(|(own, _)| own == name));
+                for record in [&mut left, &mut came] {
+                    record.headers.sort_by(|(left, _), (right, _)| left.cmp(right));
+                }
+                prop_assert_eq!(left, came);
             }
-            prop_assert_eq!(left, came);
         }
-    }
 }

@@ -176,7 +176,8 @@ impl KafkaWriter {
         match timeout(SEND_TIMEOUT, enqueued).await {
             Ok(Ok(Ok(Delivery { partition, offset, .. }))) => {
                 let position = Some(format!("kafka:{}:{partition}:{offset}", self.topic));
-                let (partition, offset) = (partition.unsigned_abs(), offset.unsigned_abs());
+                let partition = partition.unsigned_abs();
+                let offset = offset.unsigned_abs();
                 let at = EventPosition { partition, offset: Offset::new(offset) };
                 Ok(Stored { position, at, is_repeated: false })
             }

@@ -201,7 +201,8 @@ mod tests {
     /// Neither one election nor two elections far apart may cost a connection.
     #[test]
     fn only_a_lasting_lack_of_responders_blames_the_server() {
-        let (incidents, began) = (Incidents::default(), Instant::now());
+        let incidents = Incidents::default();
+        let began = Instant::now();
         let is_blamed =
             |secs: &u64| incidents.has_long_lacked_responders(began + Duration::from_secs(*secs));
         let blamed: Vec<u64> =

@@ -40,9 +40,10 @@ pub(super) async fn find_consumer(
     let stream = find_stream(context, read).await?;
     check_source(&stream.cached_info().config)?;
     let last = stream.cached_info().state.last_sequence;
-    let start = match source.starts_at_end {
-        true => start_of(&stream, name, last).await?,
-        false => DeliverPolicy::All,
+    let start = if source.starts_at_end {
+        start_of(&stream, name, last).await?
+    } else {
+        DeliverPolicy::All
     };
     // Zero means no limit.
     let ConsumerLimits { inactive_threshold, max_ack_pending } =
@@ -55,9 +56,10 @@ pub(super) async fn find_consumer(
     let config = pull::Config {
         durable_name: Some(name.clone()),
         deliver_policy: start,
-        inactive_threshold: match inactive_threshold.is_zero() {
-            true => source.inactive_max,
-            false => source.inactive_max.min(inactive_threshold),
+        inactive_threshold: if inactive_threshold.is_zero() {
+            source.inactive_max
+        } else {
+            source.inactive_max.min(inactive_threshold)
         },
         filter_subject: filters.0.clone(),
         filter_subjects: filters.1.clone(),
@@ -85,7 +87,7 @@ pub(super) async fn find_consumer(
     if found.ack_policy != AckPolicy::Explicit
         || found.priority_policy != PriorityPolicy::PinnedClient
         || found.headers_only
-        || 0 < found.max_deliver
+        || found.max_deliver > 0
     {
         let reason = format!("consumer {name} belongs to another program; set another group");
         return Err(BrokerError::Unreachable(reason));

@@ -160,7 +160,8 @@ async fn hold_again(
     partition: u16,
     n_partitions: u16,
 ) {
-    let (feed, mut backoff) = (&copier.feed, Backoff::new());
+    let feed = &copier.feed;
+    let mut backoff = Backoff::new();
     while feed.is_wanted() {
         let held =
             hold(copier, connection.clone(), (partition, n_partitions), backoff.has_failed()).await;
@@ -191,7 +192,9 @@ async fn hold(
     (number, n_partitions): (u16, u16),
     has_failed: bool,
 ) -> Result<(), BrokerError> {
-    let (feed, topic, partition) = (&copier.feed, &copier.feed.bridge.config.read, number.into());
+    let feed = &copier.feed;
+    let topic = &copier.feed.bridge.config.read;
+    let partition = number.into();
     let source = Source {
         stream: stream_of(topic),
         consumer: consumer_of(&copier.consumer(), number),
@@ -228,7 +231,8 @@ async fn copy(
     n_partitions: u16,
     reader: &mut NatsReader,
 ) -> Result<(), BrokerError> {
-    let (feed, mut session) = (&copier.feed, 0);
+    let feed = &copier.feed;
+    let mut session = 0;
     // The pin of the session, and its start.
     let mut began: Option<(Option<String>, Instant)> = None;
     while feed.is_wanted() && !has_more_than_its_share(copier, reader, n_partitions) {
@@ -248,7 +252,8 @@ async fn copy(
             // After a reset, everything that is not acknowledged comes again.
             Some((_, Receipt::Read { consumer_sequence: 1, .. })) => {
                 let Some(gained) = feed.gain(partition, until) else { break };
-                (session, began) = (gained, Some((reader.pin.clone(), Instant::now())));
+                session = gained;
+                began = Some((reader.pin.clone(), Instant::now()));
             }
             _ => {}
         }
@@ -289,7 +294,8 @@ async fn copy_unreadable(
     reader: &mut NatsReader,
     read: Read,
 ) -> Result<(), BrokerError> {
-    let (feed, mut finished) = (&copier.feed, Vec::new());
+    let feed = &copier.feed;
+    let mut finished = Vec::new();
     let expires = || Instant::now() + PIN_TIMEOUT;
     let Some(session) = feed.gain(partition, expires()) else { return Ok(()) };
     let read = with_offsets(read);

@@ -20,7 +20,8 @@ use crate::claim::Claim;
 use crate::message::Message;
 
 pub(super) fn extent_of(Info { config, state, .. }: &Info) -> Extent {
-    let (oldest, end) = (state.first_sequence.max(1), state.last_sequence + 1);
+    let oldest = state.first_sequence.max(1);
+    let end = state.last_sequence + 1;
     Extent { partition: 0, oldest, end, has_gaps: !has_no_gaps(config), is_drained: false }
 }
 
@@ -30,13 +31,14 @@ pub(super) async fn resume(
     (stream, consumer): (&Stream, &mut PullConsumer),
     bookmarks: &mut Bookmarks,
 ) -> Result<u64, BrokerError> {
-    let (info, floor) = (stream.cached_info(), consumer.cached_info().ack_floor.stream_sequence);
+    let info = stream.cached_info();
+    let floor = consumer.cached_info().ack_floor.stream_sequence;
     if let Some(sequence) = bookmarks.last_offset(0)
         && let Some((last, _)) = get(context, &info.config.name, json!({ "seq": sequence })).await?
     {
         bookmarks.check_history(&last);
     }
-    let next = bookmarks.resume(extent_of(info), (0 < floor).then_some(floor + 1));
+    let next = bookmarks.resume(extent_of(info), (floor > 0).then_some(floor + 1));
     if let Err(error) = stream.unpin_consumer(&consumer.cached_info().name, PRIORITY_GROUP).await {
         debug!(%error, "the previous reader keeps its pin until it expires");
     }
@@ -56,7 +58,8 @@ pub(super) async fn source_of_cell(
     bookmarks: &Bookmarks,
     whole: Source,
 ) -> Result<Source, BrokerError> {
-    let (topic, stream) = (&bridge.config.read, stream_of(&bridge.config.read));
+    let topic = &bridge.config.read;
+    let stream = stream_of(&bridge.config.read);
     let found = create_stream(context, topic, bridge).await?;
     bridge.check_partitions(count_partitions(found.cached_info(), topic).into()).map_err(
         |error| {

@@ -61,12 +61,13 @@ pub(super) fn replicas_warning(Info { config, cluster, .. }: &Info) -> Option<St
 
 /// Fails if no event could ever be confirmed.
 pub(super) fn check_target(stream: &Config) -> Result<(), BrokerError> {
-    match stream.no_ack {
-        false => Ok(()),
-        true => Err(unreachable(format!(
+    if stream.no_ack {
+        Err(unreachable(format!(
             "stream {} has no_ack and confirms nothing, so each event would be stored again and again",
             stream.name
-        ))),
+        )))
+    } else {
+        Ok(())
     }
 }
 

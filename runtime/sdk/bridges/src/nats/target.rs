@@ -33,7 +33,8 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn new(bridge: &Bridge) -> Self {
-        let (subjects, status) = (format!("{}.>", bridge.config.write), Arc::clone(&bridge.status));
+        let subjects = format!("{}.>", bridge.config.write);
+        let status = Arc::clone(&bridge.status);
         Self { subjects, check_at: Some(Instant::now()), bytes_max: None, is_known: false, status }
     }
 
@@ -81,7 +82,7 @@ impl Target {
         self.status.set_warning("target", Some(warnings).filter(|text| !text.is_empty()));
         self.status.set_warning("replicas", streams.iter().find_map(replicas_warning));
         let limit =
-            |stream: &Info| usize::try_from(stream.config.max_bytes).ok().filter(|n| 0 < *n);
+            |stream: &Info| usize::try_from(stream.config.max_bytes).ok().filter(|n| *n > 0);
         let limits: Option<Vec<_>> = streams.iter().map(limit).collect();
         self.is_known = true;
         self.bytes_max = limits.into_iter().flatten().max();

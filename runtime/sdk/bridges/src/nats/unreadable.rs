@@ -27,7 +27,9 @@ pub(super) async fn read_unreadable(
     (bridge, Source { stream, subjects, .. }): (&Bridge, &Source),
     floor: u64,
 ) -> Result<Vec<(Message, u64)>, BrokerError> {
-    let (mut read, mut n_bytes, mut next) = (Vec::new(), 0, floor + 1);
+    let mut read = Vec::new();
+    let mut n_bytes = 0;
+    let mut next = floor + 1;
     let all = [">".to_owned()];
     let subjects = if subjects.is_empty() { &all } else { subjects.as_slice() };
     let is_wanted =
@@ -51,7 +53,7 @@ pub(super) async fn read_unreadable(
                 return Ok(read);
             }
         }
-        if PULL_BYTES < n_bytes {
+        if n_bytes > PULL_BYTES {
             break;
         }
     }

@@ -62,7 +62,8 @@ impl Writer for NatsWriter {
         let connection = connect(bridge).await?;
         let Connection { context, incidents, .. } = &connection;
         let BridgeConfig { write, atomic, .. } = &bridge.config;
-        let (subject, is_atomic) = (write.clone(), *atomic);
+        let subject = write.clone();
+        let is_atomic = *atomic;
         if bridge.config.create
             && context.stream_by_subject(format!("{subject}.none")).await.is_err()
         {
@@ -92,7 +93,7 @@ impl Writer for NatsWriter {
             Err(error) => return vec![Err(error); messages.len()],
         };
         incidents.server_error().take();
-        if self.is_atomic && 1 < messages.len() {
+        if self.is_atomic && messages.len() > 1 {
             match self.send_atomic(messages, bytes_max).await {
                 Ok(stored) => return stored.into_iter().map(Ok).collect(),
                 Err(error @ BrokerError::Unreachable(_)) if incidents.server_error().is_none() => {
@@ -161,7 +162,8 @@ impl NatsWriter {
         bytes_max: Option<usize>,
     ) -> Result<Vec<Stored>, BrokerError> {
         let client = self.connection.context.client();
-        let (batch, n_messages) = (client.new_inbox(), messages.len() as u64);
+        let batch = client.new_inbox();
+        let n_messages = messages.len() as u64;
         let mut reply = None;
         // The stream also stores the headers of the batch.
         let bytes_max = bytes_max.map(|max| max.saturating_sub(BATCH_HEADER_BYTES));
@@ -217,7 +219,7 @@ impl NatsWriter {
         let id = message.id.as_deref().unwrap_or_default();
         let key = partition_key(message.key.as_bytes(), id);
         let by_key = || Partitioner::Fnv1a.partition_of(key, self.n_partitions);
-        (0 < self.n_partitions).then(|| message.partition.unwrap_or_else(by_key))
+        (self.n_partitions > 0).then(|| message.partition.unwrap_or_else(by_key))
     }
 
     /// Subject, headers and payload of a message. Fails if a stream of `bytes_max` could never hold it: by default,
@@ -227,7 +229,8 @@ impl NatsWriter {
         message: &Message,
         bytes_max: Option<usize>,
     ) -> Result<(String, HeaderMap, Bytes), BrokerError> {
-        let (mut headers, mut n_bytes) = (HeaderMap::new(), MESSAGE_FIXED_BYTES);
+        let mut headers = HeaderMap::new();
+        let mut n_bytes = MESSAGE_FIXED_BYTES;
         let id = self.unique_id(message);
         // Otherwise, readers would take the subject for the key.
         let is_binary = || message.header(EVENT_ID).is_some();
@@ -256,7 +259,7 @@ impl NatsWriter {
         }
         let subject = format!("{subject}.{}", subject_of(&message.key));
         n_bytes += subject.len() + message.payload.len();
-        if let Some(max) = bytes_max.filter(|max| *max < n_bytes) {
+        if let Some(max) = bytes_max.filter(|max| n_bytes > *max) {
             let reason =
                 format!("message of {n_bytes} bytes exceeds the stream's max_bytes of {max}");
             return Err(BrokerError::Permanent(reason));
@@ -288,9 +291,10 @@ async fn check_atomic(context: &Context, subject: &str) -> Result<(), BrokerErro
     let name = context.stream_by_subject(format!("{subject}.none")).await;
     let name = name.map_err(|error| unreachable(format!("the stream for {subject}.>: {error}")))?;
     let stream = find_stream(context, &name).await?;
-    match stream.cached_info().config.allow_atomic_publish {
-        true => Ok(()),
-        false => Err(unreachable(format!("stream {name} does not allow atomic batches"))),
+    if stream.cached_info().config.allow_atomic_publish {
+        Ok(())
+    } else {
+        Err(unreachable(format!("stream {name} does not allow atomic batches")))
     }
 }
 
@@ -300,9 +304,10 @@ fn subject_of(key: &str) -> String {
         return "none".to_owned();
     }
     let has_empty_token = key.split('.').any(str::is_empty);
-    let escaped = match has_empty_token {
-        true => &const { percent::ESCAPED.add(b'*').add(b'>').add(b'.') },
-        false => &const { percent::ESCAPED.add(b'*').add(b'>') },
+    let escaped = if has_empty_token {
+        &const { percent::ESCAPED.add(b'*').add(b'>').add(b'.') }
+    } else {
+        &const { percent::ESCAPED.add(b'*').add(b'>') }
     };
     percent::encode(key, escaped)
 }

@@ -37,7 +37,8 @@ pub(super) async fn fill(
     let mut n_added = 0;
     for row in &*rows {
         let fits = if let Some(report) = row.report() {
-            let (id, headers) = (position_text(row.position), &row.report_headers());
+            let id = position_text(row.position);
+            let headers = &row.report_headers();
             let event =
                 NewEvent { headers, ..refusal::event(&id, node.wall_ms(), &report, &row.fields) };
             report_topic.is_none_or(|topic| {
@@ -124,7 +125,8 @@ pub(super) async fn check(
             by_topic.entry(row.topic.clone()).or_default().push(row);
         }
     }
-    let (mut topics, mut no_new_topic) = (BTreeMap::new(), None);
+    let mut topics = BTreeMap::new();
+    let mut no_new_topic = None;
     for (name, mut rows) in by_topic {
         let found = match allowed_topic(outbox, node, &name)? {
             Ok(name) => find_topic(outbox, node, &name, &mut no_new_topic).await?,

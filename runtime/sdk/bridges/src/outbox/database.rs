@@ -163,8 +163,9 @@ impl<'a> Database<'a> {
         let client = client.map_err(|error| DatabaseError::Connect(error.to_string()))?;
         let database = Self { outbox, client, cluster: literal(cluster) };
         database.check_tables().await?;
-        let (name, ancestor, cluster) =
-            (literal(&outbox.name), literal(ancestor.unwrap_or(cluster)), &database.cluster);
+        let name = literal(&outbox.name);
+        let ancestor = literal(ancestor.unwrap_or(cluster));
+        let cluster = &database.cluster;
         let claim = format!(
             "insert into tidings.relay (name) values ({name}) on conflict (is_only_row) do nothing;
              update tidings.relay set clusters = array_append(clusters, {cluster}::text)
@@ -246,7 +247,8 @@ impl<'a> Database<'a> {
 
     /// The committed rows that are not published, as far as they are counted.
     pub(super) async fn lag(&self, floor: u64, progress: &Progress) -> Result<u64> {
-        let (complete, published) = (progress.complete_through(), progress.published());
+        let complete = progress.complete_through();
+        let published = progress.published();
         let n_new = self.number(&count_waiting(floor, published, COUNTED_MAX)).await?;
         let queues: Vec<_> = progress
             .parked()
@@ -417,7 +419,8 @@ impl<'a> Database<'a> {
 
     /// The position of the last row of a table; 0 if it is empty.
     pub(super) async fn last_position(&self, table: Table) -> Result<u64> {
-        let (name, column) = (table.name(), table.position_column());
+        let name = table.name();
+        let column = table.position_column();
         self.number(&format!("select greatest(0, max({column})) from {name}")).await
     }
 
@@ -426,7 +429,8 @@ impl<'a> Database<'a> {
         if rows.is_empty() {
             return Ok(());
         }
-        let (name, column) = (table.name(), table.position_column());
+        let name = table.name();
+        let column = table.position_column();
         let positions: Vec<_> = rows.iter().map(|row| row.position.to_string()).collect();
         let sql = format!("delete from {name} where {column} in ({})", positions.join(", "));
         self.run(&sql).await.map(drop)

@@ -77,7 +77,8 @@ impl<'a> Relay<'a> {
         let deleted_through = database.deleted_through().await?;
         let progress = Progress::decode(&node.source(&outbox.source).await?)?;
         info!(outbox = outbox.name, published = progress.published(), "the relay has connected");
-        let (floor, now) = (Floor::new(), Instant::now());
+        let floor = Floor::new();
+        let now = Instant::now();
         let mut relay = Self {
             outbox,
             node,
@@ -115,7 +116,7 @@ impl<'a> Relay<'a> {
 
     /// The rows that are known to wait, if there are any.
     pub(super) fn backlog(&self) -> Option<u64> {
-        (0 < self.lag).then_some(self.lag)
+        (self.lag > 0).then_some(self.lag)
     }
 
     /// Publishes or parks the first rows, and returns the number of rows that it has dealt with.
@@ -145,7 +146,8 @@ impl<'a> Relay<'a> {
         self.database.collect(self.floor.seq(), published).await?;
         let mut rows = self.database.read(Table::Log, published).await?;
         let Some(end) = rows.last().map(|row| row.position) else { return Ok(0) };
-        let (n_rows, mut next) = (rows.len(), self.progress.clone());
+        let n_rows = rows.len();
+        let mut next = self.progress.clone();
         for queue in rows.iter().map(Row::queue).collect::<BTreeSet<_>>() {
             if let Some(topic) = self.full_topic(&queue)? {
                 next.park(queue, topic);
@@ -217,7 +219,7 @@ impl<'a> Relay<'a> {
             }
             appended => appended?,
         };
-        if 0 < n_duplicates {
+        if n_duplicates > 0 {
             warn!(
                 outbox = name,
                 n_duplicates, through, "rows repeat recent events, and are left out"

@@ -64,7 +64,7 @@ impl Row {
         };
         let payload = Bytes::copy_from_slice(columns.data);
         let fields = Fields { id, kind, key, time_ms, headers, payload };
-        let refusal = if EVENT_BYTES_MAX < n_bytes {
+        let refusal = if n_bytes > EVENT_BYTES_MAX {
             Some(BadEvent::TooLarge { n_bytes }.to_string())
         } else if let Some(error) = header_error {
             Some(format!("headers must be a JSON object whose values are strings: {error}"))
@@ -115,7 +115,8 @@ pub(super) fn position_text(position: u64) -> String {
 
 fn encode_headers(json: Option<&[u8]>, source: &str) -> serde_json::Result<Vec<u8>> {
     let pairs: Option<BTreeMap<String, String>> = json.map_or(Ok(None), serde_json::from_slice)?;
-    let (pairs, mut encoded) = (pairs.unwrap_or_default(), Vec::new());
+    let pairs = pairs.unwrap_or_default();
+    let mut encoded = Vec::new();
     if !pairs.contains_key(headers::SOURCE) {
         headers::put(&mut encoded, headers::SOURCE, source);
     }

@@ -58,7 +58,8 @@ impl Outbox {
         let topic = TopicName::new(name).map_err(|error| error.to_string())?;
         Forbidden::check_public(&topic).map_err(|error| error.to_string())?;
         if !self.topics.iter().any(|pattern| pattern.matches(&topic)) {
-            let (table, allowed) = (&self.source, self.config.topics.join(", "));
+            let table = &self.source;
+            let allowed = self.config.topics.join(", ");
             return Err(format!("topic {topic} is not among the topics of [{table}]: {allowed}"));
         }
         Ok(topic)

@@ -91,7 +91,8 @@ fn timestamp_ms(timestamp: u64) -> Option<u64> {
 }
 
 fn text_headers(table: &FieldTable) -> Vec<Header> {
-    let (mut headers, mut types) = (Vec::new(), Map::new());
+    let mut headers = Vec::new();
+    let mut types = Map::new();
     for (name, value) in table.inner().iter().filter(|it| !OF_DELIVERY.contains(&it.0.as_str())) {
         let renamed = RENAMED.iter().find(|(_, sent)| *sent == name.as_str());
         let name = renamed.map_or(name.as_str(), |(own, _)| own).to_owned();
@@ -168,7 +169,7 @@ pub(super) fn properties_of(message: &Message, frame_max: u32) -> Result<BasicPr
     }
     let encoded = gen_field_table(&table)(Vec::<u8>::new().into());
     n_bytes += encoded.map_err(|error| format!("headers cannot be encoded: {error}"))?.write.len();
-    if 0 < frame_max && (frame_max as usize) < n_bytes {
+    if frame_max > 0 && (frame_max as usize) < n_bytes {
         return Err(format!(
             "headers of {n_bytes} bytes exceed the broker's frame_max of {frame_max} bytes"
         ));
@@ -223,7 +224,8 @@ mod tests {
 
     #[test]
     fn each_form_of_a_time_is_understood() {
-        let (seconds, ms) = (1_767_323_045, 1_767_323_045_000);
+        let seconds = 1_767_323_045;
+        let ms = 1_767_323_045_000;
         let with_time = |name: &str, value| {
             BasicProperties::default().with_headers(BTreeMap::from([(name.into(), value)]).into())
         };

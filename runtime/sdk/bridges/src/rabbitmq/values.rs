@@ -108,7 +108,8 @@ fn parse_scalar(text: &str, kind: &str) -> Option<AMQPValue> {
         "f64" => AMQPValue::Double(text.parse().ok()?),
         "decimal" => {
             let (value, scale) = text.split_once("e-")?;
-            let (value, scale) = (value.parse().ok()?, scale.parse().ok()?);
+            let value = value.parse().ok()?;
+            let scale = scale.parse().ok()?;
             AMQPValue::DecimalValue(DecimalValue { scale, value })
         }
         _ => return None,

@@ -36,7 +36,8 @@ impl Copies {
         });
         for topic in topics.await? {
             if matches!(topic.name.source(), TopicSource::Copy { .. }) {
-                let (to, dead_letters) = (topic.end, DeadLetterCount::default());
+                let to = topic.end;
+                let dead_letters = DeadLetterCount::default();
                 node.run(Command::Seek {
                     group,
                     topic: topic.id,

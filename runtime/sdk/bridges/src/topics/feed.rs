@@ -153,7 +153,8 @@ impl<P: Rebalancing> Feed<P> {
     pub(crate) fn spec(self: &Arc<Self>) -> ServiceSpec {
         let feed = Arc::clone(self);
         let run = Arc::new(move |env: &ServiceEnv| {
-            let (feed, env) = (Arc::clone(&feed), env.clone());
+            let feed = Arc::clone(&feed);
+            let env = env.clone();
             let copying = async move {
                 tokio::select! {
                     () = Arc::clone(&feed).run(env.clone()) => Ok(()),
@@ -285,9 +286,10 @@ impl<P: Rebalancing> Feed<P> {
         let Self { group, is_broadcast, replay, .. } = self;
         let replay = replay.as_ref().map(|id| format!("-{:08x}", id.load(Ordering::Relaxed)));
         let replay = replay.unwrap_or_default();
-        match is_broadcast {
-            true => format!("tidings-{group}-{}{replay}", node.cluster_id()),
-            false => format!("tidings-{group}"),
+        if is_broadcast {
+            format!("tidings-{group}-{}{replay}", node.cluster_id())
+        } else {
+            format!("tidings-{group}")
         }
     }
 
@@ -328,7 +330,7 @@ impl<P: Rebalancing> Feed<P> {
     /// Logs that the next owner of these partitions will repeat events, if it will.
     pub(crate) fn warn_of_repeats(&self, partitions: &[u32]) {
         let n_unfinished = self.n_unfinished(partitions);
-        if 0 < n_unfinished {
+        if n_unfinished > 0 {
             warn!(
                 group = %self.group,
                 ?partitions,
@@ -349,7 +351,7 @@ impl<P: Rebalancing> Feed<P> {
         let n_open: usize = partitions.owned().map(|it| partitions.n_open(it)).sum();
         if partitions.is_leaving() {
             HAND_OVER_INTERVAL
-        } else if BACKLOG_EVENTS <= n_open {
+        } else if n_open >= BACKLOG_EVENTS {
             BACKLOG_INTERVAL
         } else {
             COMMIT_INTERVAL
@@ -361,7 +363,7 @@ impl<P: Rebalancing> Feed<P> {
     fn warn_of_window(&self, full_since: &mut Option<Instant>) {
         let used = self.partitions().window_used(if full_since.is_some() { 50 } else { 100 });
         *full_since = used.is_some().then(|| full_since.unwrap_or_else(Instant::now));
-        let has_lasted = full_since.is_some_and(|since| WINDOW_WARNING_AFTER <= since.elapsed());
+        let has_lasted = full_since.is_some_and(|since| since.elapsed() >= WINDOW_WARNING_AFTER);
         let warning = used.filter(|_| has_lasted).map(|limit| {
             format!(
                 "The group {0} has reached its window of {limit}. Later events stay at the broker, \
@@ -400,7 +402,8 @@ impl<P: Rebalancing> Feed<P> {
                 unsent = Some(UnsentDeadLetters { events, end: sent.end });
             }
             let ends: Vec<_> = progress.map(|progress| progress.end).collect();
-            let (mut reported, mut has_waited) = (Instant::now(), false);
+            let mut reported = Instant::now();
+            let mut has_waited = false;
             loop {
                 let emitted = match find_progress(env, &self.emitted).await {
                     Ok(emitted) => emitted,
@@ -410,12 +413,13 @@ impl<P: Rebalancing> Feed<P> {
                     emitted.iter().zip(&ends).map(|(emitted, end)| emitted.has_reached(*end));
                 let late = self.emitted.iter().zip(reached).find(|(_, is_reached)| !is_reached);
                 let Some(((group, _), _)) = late else { break };
-                if REPORT_INTERVAL <= reported.elapsed() {
+                if reported.elapsed() >= REPORT_INTERVAL {
                     // Until then, nothing is committed, and after some time nothing more is read.
                     let reason =
                         format!("waits for {group} to send the events that handlers have emitted");
                     self.bridge.status.failed(&reason, wall_ms());
-                    (reported, has_waited) = (Instant::now(), true);
+                    reported = Instant::now();
+                    has_waited = true;
                 }
                 sleep(HAND_OVER_INTERVAL).await;
             }
@@ -456,9 +460,10 @@ async fn find_progress(
 
 /// The group of a service on this node.
 fn group_on(group: &GroupName, is_broadcast: bool, node: NodeId) -> GroupName {
-    match is_broadcast {
-        true => group.owned_by(node).expect("checked when the node starts"),
-        false => group.clone(),
+    if is_broadcast {
+        group.owned_by(node).expect("checked when the node starts")
+    } else {
+        group.clone()
     }
 }
 
@@ -490,13 +495,15 @@ impl<P: Rebalancing> Copier<P> {
         (partition, session): (u32, u64),
         messages: Vec<(Offset, Message, P::Receipt)>,
     ) -> Result<(), BrokerError> {
-        let (feed, publisher) = (&self.feed, &self.env.publisher);
+        let feed = &self.feed;
+        let publisher = &self.env.publisher;
         let split = |(offset, message, receipt)| ((offset, receipt), (offset, message));
         let (read, received): (Vec<_>, BTreeMap<_, _>) = messages.into_iter().map(split).unzip();
         let since_ms = feed.partitions().read((partition, session), read.into_iter());
         let Some(fence) = since_ms else { return Ok(()) };
         let kind = format!("{}.v1", feed.copy.shown());
-        let (mut copies, mut from) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut from = Vec::new();
         for (offset, message) in received {
             let origin = Origin { session, position: EventPosition { partition, offset }, fence };
             if message.is_instruction {

@@ -37,7 +37,8 @@ impl HandOver {
     /// Whether the partitions must be released although this many events are unfinished.
     pub(crate) fn is_overdue(&mut self, n_unfinished: usize, now: Instant) -> bool {
         if n_unfinished < self.n_unfinished {
-            (self.n_unfinished, self.progressed) = (n_unfinished, now);
+            self.n_unfinished = n_unfinished;
+            self.progressed = now;
         }
         self.deadline.min(self.progressed + STALL_MAX) <= now
     }

@@ -100,12 +100,14 @@ impl<R> Partitions<R> {
 
     /// Sets the window that the reader keeps to: events of each partition, and bytes of all.
     pub(crate) const fn set_window(&mut self, open_events_max: usize, copy_bytes_max: usize) {
-        (self.open_events_max, self.copy_bytes_max) = (open_events_max, copy_bytes_max);
+        self.open_events_max = open_events_max;
+        self.copy_bytes_max = copy_bytes_max;
     }
 
     /// Which limit of the window is used to at least this percentage, as a text for operators.
     pub(crate) fn window_used(&self, percent: usize) -> Option<String> {
-        let (events_max, bytes_max) = (self.open_events_max, self.copy_bytes_max);
+        let events_max = self.open_events_max;
+        let bytes_max = self.copy_bytes_max;
         let is_full = |partition: &u32| events_max * percent <= self.n_open(*partition) * 100;
         if let Some(partition) = self.owned().find(is_full) {
             return Some(format!("{events_max} unsettled events of partition {partition}"));
@@ -283,7 +285,8 @@ impl<R> Partitions<R> {
     pub(crate) fn settle(&mut self, progress: &Progress) -> Settled<R> {
         // The search looks only between the unsettled ranges, because most of a backlog is inside
         // them.
-        let (mut copies, mut start) = (Vec::new(), Offset::ZERO);
+        let mut copies = Vec::new();
+        let mut start = Offset::ZERO;
         let unsettled =
             progress.unsettled.iter().map(|it| (it.start, it.start.plus(it.len.into())));
         for (end, next) in unsettled.chain([(progress.end, progress.end)]) {

@@ -73,7 +73,8 @@ pub(super) fn new<W: Writer>(bridge: Arc<Bridge>) -> (TopicPublisher, TaskSpec) 
         let publishing = async move {
             let mut batches = batches.lock().await;
             while let Some(first) = batches.recv().await {
-                let (mut n_events, mut waiting) = (first.events.len(), vec![first]);
+                let mut n_events = first.events.len();
+                let mut waiting = vec![first];
                 while n_events < EVENTS_MAX
                     && let Ok(next) = batches.try_recv()
                 {
@@ -102,7 +103,9 @@ async fn publish<W: Writer>(sender: &mut Sender<W>, batches: Vec<Batch>) {
 
 /// The result of one publish, from the results of its events.
 fn result_of(sent: Vec<Result<Stored, BrokerError>>) -> Published {
-    let (mut positions, mut indexes, mut last_reason) = (Vec::new(), Vec::new(), None);
+    let mut positions = Vec::new();
+    let mut indexes = Vec::new();
+    let mut last_reason = None;
     for (idx, sent) in sent.into_iter().enumerate() {
         match sent {
             Ok(stored) => positions.push(stored.at),
@@ -134,7 +137,7 @@ async fn send<W: Writer>(
             .filter(|(_, result)| !matches!(result, Ok(_) | Err(BrokerError::Permanent(_))))
             .map(|(event, result)| (event.clone(), result))
             .unzip();
-        if unsent.is_empty() || RETRY_MAX <= began.elapsed() {
+        if unsent.is_empty() || began.elapsed() >= RETRY_MAX {
             return results;
         }
         if slots.iter().any(|result| !matches!(result, Err(BrokerError::HeldBack))) {

@@ -140,8 +140,11 @@ impl Node {
     async fn publish_to(&self, topic: &str, kind: &str, key: u64, number: u64) {
         let publisher = self.core.handle.publisher();
         let topic = publisher.topic(&TopicName::new(topic).unwrap()).await.unwrap();
-        let (key, id, time_ms) = (key.to_string(), number.to_string(), publisher.wall_ms());
-        let (key, payload) = (key.as_bytes(), id.as_bytes());
+        let key = key.to_string();
+        let id = number.to_string();
+        let time_ms = publisher.wall_ms();
+        let key = key.as_bytes();
+        let payload = id.as_bytes();
         let event = NewEvent { id: &id, kind, key, time_ms, headers: b"", payload };
         publisher.publish(topic, &event, DuplicateCheck::Off).await.unwrap();
     }
@@ -167,7 +170,8 @@ impl Node {
 
 /// Lets time pass in jumps, after each of which the node does its due work. Every tick of a day would take minutes.
 async fn pass(time: Duration) {
-    let (end, jump) = (Instant::now() + time, 14 * SECOND);
+    let end = Instant::now() + time;
+    let jump = 14 * SECOND;
     while Instant::now() + jump < end {
         advance(jump).await;
         sleep(SECOND / 10).await;
@@ -192,12 +196,14 @@ async fn outlast(script: Script, outage: Duration, n_keys: u64, n_events: u32) {
     assert_eq!(problem.title, "bridge.crm is failing");
     assert!(problem.error.unwrap().ends_with("sorry"));
 
-    let (n_failed, returned) = (receiver.calls().len(), Instant::now());
+    let n_failed = receiver.calls().len();
+    let returned = Instant::now();
     receiver.recover();
     let n_dead = node.settled_within(RETRY_DELAY_MAX + 15 * SECOND).await.dead_letters;
     let accepted = receiver.accepted();
     let n_distinct = BTreeSet::from_iter(&accepted).len();
-    let (n_lost, n_doubled) = (n_events as usize - n_distinct, accepted.len() - n_distinct);
+    let n_lost = n_events as usize - n_distinct;
+    let n_doubled = accepted.len() - n_distinct;
     let mut last_of_key = BTreeMap::new();
     let is_late = |&number: &u64| Some(number) < last_of_key.insert(number % n_keys, number);
     let n_late = accepted.into_iter().filter(is_late).count();
@@ -221,7 +227,8 @@ async fn a_receiver_that_is_down_for_minutes_loses_nothing() {
 async fn a_new_webhook_gets_history_only_if_it_asks() {
     let node = Node::start(Vec::new()).await;
     node.publish(0, 1).await;
-    let (plain, asking) = (Scripted::new(|_| status(200)), Scripted::new(|_| status(200)));
+    let plain = Scripted::new(|_| status(200));
+    let asking = Scripted::new(|_| status(200));
     let earliest = WebhookConfig { start: WebhookStart::Earliest, ..config() };
     let webhooks = vec![plain.webhook("crm", &config()), asking.webhook("audit", &earliest)];
     let node = node.restart(webhooks).await;
@@ -233,7 +240,8 @@ async fn a_new_webhook_gets_history_only_if_it_asks() {
 #[tokio::test(start_paused = true)]
 async fn a_pattern_takes_later_topics_and_other_types_use_no_rate() {
     let receiver = Scripted::new(|_| status(200));
-    let (topics, types) = (vec!["orders.*".to_owned()], vec![PAID.to_owned()]);
+    let topics = vec!["orders.*".to_owned()];
+    let types = vec![PAID.to_owned()];
     let config = WebhookConfig { topics, types, rate: 1, ..config() };
     let node = Node::start(vec![receiver.webhook("crm", &config)]).await;
     node.publish_to("orders.eu", PAID, 0, 1).await;
@@ -265,11 +273,13 @@ async fn a_type_that_names_its_topic_is_not_sent_from_another_topic() {
 /// The nodes restart one by one without a topic and with a narrower pattern. All events have one key.
 #[tokio::test(start_paused = true)]
 async fn a_topic_that_leaves_the_list_blocks_no_key() {
-    let (receiver, network) = (Scripted::new(|_| status(200)), TestNetwork::new(3));
+    let receiver = Scripted::new(|_| status(200));
+    let network = TestNetwork::new(3);
     let start = async |id, disk, topics: &[&str]| {
         let topics = topics.iter().map(ToString::to_string).collect();
         let services = vec![receiver.webhook("crm", &WebhookConfig { topics, ..config() })];
-        let (node, network) = (NodeId::new(id), Some(network.clone()));
+        let node = NodeId::new(id);
+        let network = Some(network.clone());
         Node::start_with(TestOptions { node, network, disk, services, ..TestOptions::default() })
             .await
     };

@@ -40,7 +40,7 @@ impl Redaction {
     fn is_secret(&self, word: &str) -> bool {
         self.words.iter().any(|secret| {
             word == secret
-                || (DISTINCTIVE_BYTES_MIN <= secret.len() && word.contains(secret.as_str()))
+                || (secret.len() >= DISTINCTIVE_BYTES_MIN && word.contains(secret.as_str()))
         })
     }
 }

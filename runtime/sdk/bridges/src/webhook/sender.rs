@@ -161,8 +161,8 @@ impl<R: Receiver> Sender<R> {
                 let after = after.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX);
                 // An event that gets this answer every time must not stop the other keys every time.
                 if delivery.attempt == 1
-                    && QUIET_AFTER_EVENTS
-                        <= self.webhook.n_deferred.fetch_add(1, Ordering::Relaxed) + 1
+                    && self.webhook.n_deferred.fetch_add(1, Ordering::Relaxed) + 1
+                        >= QUIET_AFTER_EVENTS
                 {
                     let until_ms = self.now_ms() + millis(after.min(QUIET_TIME_MAX));
                     self.webhook.quiet_until_ms.fetch_max(until_ms, Ordering::Relaxed);
@@ -176,7 +176,7 @@ impl<R: Receiver> Sender<R> {
 
     /// The delay grows with the time since the first failure, which makes about a hundred attempts in three days.
     fn rejected(&self, delivery: &Delivery, message: String) -> DeliveryResult {
-        if self.webhook.retry_for.is_some_and(|limit| limit <= delivery.failing_for) {
+        if self.webhook.retry_for.is_some_and(|limit| delivery.failing_for >= limit) {
             return DeliveryResult::DeadLetter { reason: DeadReason::AttemptsExhausted, message };
         }
         let after = (delivery.failing_for / 2).clamp(RETRY_AFTER_MIN, REJECTED_DELAY_MAX);
@@ -184,7 +184,8 @@ impl<R: Receiver> Sender<R> {
     }
 
     async fn pause(&self) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let (node, name) = (&self.env.handle, self.env.group.clone());
+        let node = &self.env.handle;
+        let name = self.env.group.clone();
         let group = node.read_state(move |state| state.group(&name)).await?;
         let group = group.ok_or("this node does not know its group")?.id;
         node.run(Command::SetPaused { group, is_paused: true }).await?;

@@ -35,7 +35,8 @@ async fn the_end_of_a_transaction_is_no_lag() {
 
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = super::config(&dir, &brokers);
-    let (url, topic) = (config.broker.url.clone(), "copied".to_owned());
+    let url = config.broker.url.clone();
+    let topic = "copied".to_owned();
     config.bridges.insert("in".to_owned(), BridgeConfig { url, topic, ..reading() });
     let (running, _calls) = operations::start_payments::<false>(config).await;
     for name in ["in", "broker.orders.shop"] {

@@ -91,7 +91,8 @@ async fn a_graceful_stop_finishes_the_backlog_that_other_keys_have_passed() {
     let dir = TempDir::new().expect("a temporary directory can be created");
     let mut config = config(&dir, &brokers);
     config.broker.options.clear();
-    (config.broker.partitions, config.node.drain_timeout) = (1, 30.secs());
+    config.broker.partitions = 1;
+    config.node.drain_timeout = 30.secs();
     let (done, mut received) = unbounded_channel();
     let crowd = Crowd { all_busy: Arc::new(Barrier::new(1)), done };
     let running = start(Node::with(config).service(move || crowd.clone())).await;

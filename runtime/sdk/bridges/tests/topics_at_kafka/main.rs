@@ -193,7 +193,8 @@ async fn events_do_not_overtake_a_refused_request() {
         config.broker.options.insert(name.to_owned(), Secret::new("1"));
     }
     let running = start(Node::with(config)).await;
-    let (publisher, event) = (running.publisher(), Placed { id: "a".to_owned() });
+    let publisher = running.publisher();
+    let event = Placed { id: "a".to_owned() };
     publisher.publish(&event).await.expect("the broker stores it");
 
     let error = RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD;
@@ -234,7 +235,9 @@ fn produce<'a>(brokers: &str, payloads: impl IntoIterator<Item = &'a str>) {
 /// A node whose bridge `in` copies the topic `source`.
 async fn start_bridge(dir: &TempDir, brokers: &str, topic: &str) -> Running {
     let mut config = config(dir, brokers);
-    let (url, read, topic) = (config.broker.url.clone(), "source".to_owned(), topic.to_owned());
+    let url = config.broker.url.clone();
+    let read = "source".to_owned();
+    let topic = topic.to_owned();
     config.bridges.insert("in".to_owned(), BridgeConfig { url, read, topic, ..Default::default() });
     start(Node::with(config)).await
 }

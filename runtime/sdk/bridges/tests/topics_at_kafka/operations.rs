@@ -103,7 +103,8 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
         wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
         return running.stop().await;
     }
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["kill"]).await;
     let mut child = Command::new(env::current_exe().unwrap());
@@ -119,7 +120,8 @@ async fn an_event_that_kills_the_process_becomes_a_dead_letter() {
 /// With the same id, the second event would be dropped as a duplicate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_letter_and_its_redrive_emit_different_ids() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["fail once"]).await;
     let (running, _calls) = start_payments::<false>(config(&dir, &brokers)).await;
@@ -134,11 +136,13 @@ async fn a_dead_letter_and_its_redrive_emit_different_ids() {
 /// The restart of the service ends the session in which the event was copied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["wait"]).await;
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
-    let (node, id) = (running.admin(), next_call(&mut calls).await);
+    let node = running.admin();
+    let id = next_call(&mut calls).await;
     node.add_dead_letter(&group(), &topic("orders"), Default::default(), "stuck").await.unwrap();
     wait_for_bridge(&running, DEAD_LETTER_BRIDGE, |it| it.copied == 1).await;
     assert_eq!(position(&brokers).await, Offset::Offset(1));
@@ -155,7 +159,8 @@ async fn an_operators_dead_letter_reaches_the_broker_and_can_be_redriven() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_service_replays_its_events() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;
     let (running, mut calls) = start_payments::<true>(config(&dir, &brokers)).await;
@@ -169,11 +174,12 @@ async fn a_restarted_service_replays_its_events() {
 /// The service gives up its partitions while it has no worker, and must read them again afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_reads_from_the_broker_again_after_an_outage() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;
-    let ((calls, mut received), up_at) =
-        (unbounded_channel(), Instant::now() + Duration::from_secs(3));
+    let (calls, mut received) = unbounded_channel();
+    let up_at = Instant::now() + Duration::from_secs(3);
     let connect = move |_| {
         let payments = Payments::<false> { calls: calls.clone(), has_failed: false };
         async move { if up_at <= Instant::now() { Ok(payments) } else { Err("down".into()) } }
@@ -187,10 +193,13 @@ async fn a_service_reads_from_the_broker_again_after_an_outage() {
 /// The local copy has offsets of its own, which mean nothing at the broker or in other processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operators_name_events_by_their_position_at_the_broker() {
-    let (cluster, dir) = (cluster(3), TempDir::new().unwrap());
+    let cluster = cluster(3);
+    let dir = TempDir::new().unwrap();
     let (running, mut calls) =
         start_payments::<false>(config(&dir, &cluster.bootstrap_servers())).await;
-    let (node, group, orders) = (running.admin(), group(), topic("orders"));
+    let node = running.admin();
+    let group = group();
+    let orders = topic("orders");
     let mut ids = BTreeMap::new();
     for n in 0..8 {
         let stored =
@@ -250,11 +259,13 @@ async fn operators_name_events_by_their_position_at_the_broker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let mut config = config(&dir, &cluster.bootstrap_servers());
     config.broker.options.clear();
     let (running, mut calls) = start_payments::<false>(config).await;
-    let (node, publisher) = (running.admin(), running.publisher());
+    let node = running.admin();
+    let publisher = running.publisher();
     let events = vec![Placed { id: "quiet".to_owned() }; 1_000];
     publisher.publish(&events[0]).await.unwrap();
     next_call(&mut calls).await;
@@ -263,10 +274,10 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
     for _ in 0..(WINDOW + 8_000) / events.len() {
         // The mock cluster keeps only 5 MiB of a partition, so the reader must not fall far behind.
         let n_read_min = published.len().saturating_sub(8_000) as u64;
-        wait_for_bridge(&running, "broker.orders.shop", |it| n_read_min <= it.copied).await;
+        wait_for_bridge(&running, "broker.orders.shop", |it| it.copied >= n_read_min).await;
         published.extend(publisher.publish_all(&events).await.unwrap());
     }
-    let is_full = |it: &BridgeInfo| WINDOW as u64 <= it.copied && it.lag.is_some();
+    let is_full = |it: &BridgeInfo| it.copied >= WINDOW as u64 && it.lag.is_some();
     let bridge = wait_for_bridge(&running, "broker.orders.shop", is_full).await;
     assert!(bridge.copied < published.len() as u64, "{bridge:?}");
 
@@ -280,12 +291,14 @@ async fn reading_stops_at_the_limit_and_resumes_without_a_gap() {
 /// A seek on the copy would commit events that no handler has got.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_local_copy_cannot_be_reached_by_its_name() {
-    let (cluster, dir) = (cluster(1), TempDir::new().unwrap());
+    let cluster = cluster(1);
+    let dir = TempDir::new().unwrap();
     let brokers = cluster.bootstrap_servers();
     publish(&brokers, &["a"]).await;
     let (running, mut calls) = start_payments::<false>(config(&dir, &brokers)).await;
     next_call(&mut calls).await;
-    let (node, copy) = (running.admin(), topic("orders").copy_for(&group()).unwrap());
+    let node = running.admin();
+    let copy = topic("orders").copy_for(&group()).unwrap();
     assert!(node.topic(&copy).await.is_err());
     assert!(node.seek(&group(), &copy, SeekTo::End, false).await.is_err());
     running.stop().await;

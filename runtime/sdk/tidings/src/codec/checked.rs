@@ -56,7 +56,7 @@ impl<'a> Place<'a> {
     #[inline]
     fn deeper<E: Error>(self, n_levels: usize) -> Result<Self, E> {
         let depth = self.depth + n_levels;
-        if DEPTH_MAX < depth {
+        if depth > DEPTH_MAX {
             return Err(self.error(format_args!("nested deeper than {DEPTH_MAX} levels")));
         }
         Ok(Self { depth, is_in_some: false, ..self })

@@ -40,7 +40,8 @@ pub(super) struct StandardSampler {
 
 impl StandardSampler {
     pub(super) fn new(sampler: Box<dyn ShouldSample>) -> Self {
-        let (trace, span) = (TraceId::from(1), SpanId::from(1));
+        let trace = TraceId::from(1);
+        let span = SpanId::from(1);
         let parent = SpanContext::new(trace, span, TraceFlags::NOT_SAMPLED, true, TraceState::NONE);
         Self { sampler, unsampled_parent: Context::new().with_remote_span_context(parent) }
     }

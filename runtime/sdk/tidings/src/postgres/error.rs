@@ -34,7 +34,8 @@ pub enum Error {
 pub fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(error) = error.as_db_error() {
         let detail = error.detail().map(|it| format!(": {}", it.replace('\n', " ")));
-        let (message, code) = (error.message(), error.code().code());
+        let message = error.message();
+        let code = error.code().code();
         return format!("{message} (SQLSTATE {code}){}", detail.unwrap_or_default());
     }
     let error: &dyn std::error::Error = error;

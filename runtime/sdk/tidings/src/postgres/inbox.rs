@@ -55,9 +55,10 @@ impl InboxRow<'_> {
         let claim = async {
             let transaction = Transaction::begin(database, handler_timeout).await?;
             awaited = "the inbox, whose row an earlier attempt may still lock";
-            let found = match is_reaction {
-                true => self.insert_or_find_reaction(transaction.client()).await,
-                false => self.insert_or_find(transaction.client()).await,
+            let found = if is_reaction {
+                self.insert_or_find_reaction(transaction.client()).await
+            } else {
+                self.insert_or_find(transaction.client()).await
             };
             match found {
                 Ok(None) => Ok(Claim::New(Box::new(transaction))),
@@ -131,7 +132,8 @@ impl InboxRow<'_> {
         (emitted, publisher): (&mut Emitted, &Publisher),
     ) -> Handled {
         transaction.close_guard().await?;
-        let (client, failure) = (transaction.client(), |error: Error| transaction.failure(&error));
+        let client = transaction.client();
+        let failure = |error: Error| transaction.failure(&error);
         let rows = emitted.take_rows(publisher).await?;
         if !rows.is_empty() && !has_relay(client).await.map_err(failure)? {
             return Err(transaction.unavailable(

@@ -157,8 +157,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         // Only `prefer` and `require` can lack authorities. They encrypt, but authenticate nobody.
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
-        let (certificate, algorithms) =
-            (ParsedCertificate::try_from(certificate)?, self.algorithms.all);
+        let certificate = ParsedCertificate::try_from(certificate)?;
+        let algorithms = self.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&certificate, roots, chain, now, algorithms)?;
         if self.is_name_checked {
             verify_server_name(&certificate, name)?;

@@ -183,7 +183,8 @@ impl Publisher {
             return Err(AskError::NotSubscribed { group, topic: R::TOPIC });
         };
 
-        let (caller, time_ms) = (self.handle.own_credential(), self.wall_ms());
+        let caller = self.handle.own_credential();
+        let time_ms = self.wall_ms();
         let address =
             ReplyAddress { group: asked.as_str(), caller: caller.map(CredentialName::as_str) };
         let mut encoded = EncodedEvent::of(request)?;
@@ -273,8 +274,8 @@ impl Publisher {
             let group = self.handle.group_of(&service);
             match self.handle.is_subscribed(&group, topic).await {
                 Ok(true) => return Ok(Some(group)),
-                Ok(false) if SUBSCRIBE_WAIT_MAX <= self.handle.now() - began => return Ok(None),
-                Err(_) if PUBLISH_TIMEOUT <= self.handle.now() - began => {
+                Ok(false) if self.handle.now() - began >= SUBSCRIBE_WAIT_MAX => return Ok(None),
+                Err(_) if self.handle.now() - began >= PUBLISH_TIMEOUT => {
                     return Err(NodeError::Unavailable.into());
                 }
                 _ => sleep(SUBSCRIBE_CHECK_INTERVAL).await,

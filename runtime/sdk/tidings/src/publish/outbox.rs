@@ -29,7 +29,8 @@ impl Publisher {
     /// The errors of [`publish`](Self::publish) for an event that cannot be encoded, or exceeds a limit.
     pub async fn outbox_row<E: Event>(&self, event: &E) -> Result<OutboxRow, PublishError> {
         self.announce(EventType::of::<E>()).await?;
-        let (encoded, time_ms) = (EncodedEvent::of(event)?, self.wall_ms());
+        let encoded = EncodedEvent::of(event)?;
+        let time_ms = self.wall_ms();
         let id = self.id_or_new(event.chosen_id(), time_ms);
         let new = encoded.event::<E>(&id, time_ms);
         new.check().map_err(tidings_core::error::PublishError::from)?;

@@ -232,8 +232,10 @@ impl TestCluster {
         publish: &[&str],
     ) -> TestCredential {
         let name = CredentialName::new(name).unwrap_or_else(|error| panic!("{name}: {error}"));
-        let (secret, issued_ms) = (Secret::generate(name), self.any().handle().wall_ms());
-        let (permissions, verifier) = (permissions(consume, publish), secret.verifier());
+        let secret = Secret::generate(name);
+        let issued_ms = self.any().handle().wall_ms();
+        let permissions = permissions(consume, publish);
+        let verifier = secret.verifier();
         let credential = TestCredential::new(secret);
         let create =
             CredentialChange::Create(Box::new(Credential::new(permissions, verifier, issued_ms)));

@@ -51,7 +51,8 @@ pub fn check_consumer_schema<E: Event>(dir: impl AsRef<Path>) {
 }
 
 fn check<E: Event>(dir: &Path, is_published: bool) -> Result<(), String> {
-    let (path, new) = (dir.join(file_name(E::TYPE, "json")), document(EventType::of::<E>())?);
+    let path = dir.join(file_name(E::TYPE, "json"));
+    let new = document(EventType::of::<E>())?;
     let versions: Vec<_> = EventType::of::<E>().versions().take(100).map(|it| it.name).collect();
     for version in &versions {
         decode_all::<E>(&dir.join(file_name(version, "jsonl")), &versions)?;
@@ -122,7 +123,8 @@ fn compare(old: &Value, new: &Value, is_published: bool) -> Result<Vec<String>, 
             ));
         }
     }
-    let (old, new) = (parse(old)?, parse(new)?);
+    let old = parse(old)?;
+    let new = parse(new)?;
     let backward = ("new code reads old events", can_replace(&new, &old));
     let forward = is_published.then(|| ("old code reads new events", can_read(&old, &new)));
     let unsafe_ways =

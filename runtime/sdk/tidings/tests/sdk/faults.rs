@@ -212,8 +212,10 @@ impl Clumsy {
 #[tokio::test(start_paused = true)]
 async fn panic_costs_only_one_attempt_of_its_event() {
     const N_EVENTS: u32 = 1_000;
-    let (journal, may_explode) = (Journal::default(), Arc::new(AtomicBool::new(false)));
-    let (for_workers, grenades) = (journal.clone(), Arc::clone(&may_explode));
+    let journal = Journal::default();
+    let may_explode = Arc::new(AtomicBool::new(false));
+    let for_workers = journal.clone();
+    let grenades = Arc::clone(&may_explode);
     let node = TestNode::start(move || Clumsy {
         journal: for_workers.clone(),
         may_explode: Arc::clone(&grenades),
@@ -270,7 +272,8 @@ impl Broken {
 #[tokio::test(start_paused = true)]
 #[ignore = "takes seconds"]
 async fn crash_looping_service_harms_no_other() {
-    let (journal, n_made) = (Journal::default(), Arc::new(AtomicU32::new(0)));
+    let journal = Journal::default();
+    let n_made = Arc::new(AtomicU32::new(0));
     let made = Arc::clone(&n_made);
     let broken = move || {
         assert_eq!(made.fetch_add(1, Ordering::Relaxed), 0, "meant to happen");
@@ -404,7 +407,7 @@ mod slow {
         assert_eq!(at.len(), 5, "the wait limit is over at the fifth call");
         for pair in at.windows(2) {
             let waited = pair[1] - pair[0];
-            assert!(Duration::from_secs(9) <= waited, "an attempt came after {waited:?}");
+            assert!(waited >= Duration::from_secs(9), "an attempt came after {waited:?}");
             assert!(waited <= Duration::from_secs(12), "an attempt came only after {waited:?}");
         }
 

@@ -196,7 +196,9 @@ async fn events_without_a_type_reach_services() {
     let running = node.start().await.expect("the directory is new");
     let publisher = running.publisher();
     let headers = [("origin", "import")];
-    let (id, kind, payload) = (Some("import-7"), "greeting.sent.v1", br#"{"to":"ann"}"#.as_slice());
+    let id = Some("import-7");
+    let kind = "greeting.sent.v1";
+    let payload = br#"{"to":"ann"}"#.as_slice();
     let event = RawEvent { id, event_type: kind, key: "ann", headers: &headers, payload };
     for (offset, id) in (0..).zip([Some("import-6"), id]) {
         let event = RawEvent { id, ..event };
@@ -281,7 +283,8 @@ async fn shutdown_under_load_loses_and_redelivers_nothing() {
     for by in 0..N_PUBLISHERS {
         running.publisher().publish(&Number { by, n: LAST }).await.expect("the node is running");
     }
-    let (mut n_complete, mut n_remaining) = (0, 0);
+    let mut n_complete = 0;
+    let mut n_remaining = 0;
     while n_complete < N_PUBLISHERS {
         let number = next(&mut receiver).await;
         n_complete += u64::from(number.n == LAST);
@@ -289,7 +292,7 @@ async fn shutdown_under_load_loses_and_redelivers_nothing() {
         record(number);
     }
     running.stop().await;
-    assert!(0 < n_remaining, "there was no load: {n_late} events were handled during the shutdown");
+    assert!(n_remaining > 0, "there was no load: {n_late} events were handled during the shutdown");
     assert!(receiver.try_recv().is_err(), "an event arrived after the last one of its key");
     for (by, n_acked, n_stored_max) in published {
         let received = received.remove(&by).expect("its last event was received");

@@ -236,7 +236,8 @@ async fn a_seek_does_not_change_the_answer() {
     let node = TestNode::start(|| Calls(0)).await;
     let ask = |id| node.ask("calls", drawn(Script::Reply).with_id(id));
     assert_eq!(ask("a").await, 1);
-    let (group, topic) = (GroupName::new("calls").unwrap(), TopicName::new("draws").unwrap());
+    let group = GroupName::new("calls").unwrap();
+    let topic = TopicName::new("draws").unwrap();
     node.admin().seek(&group, &topic, SeekTo::Start, false).await.unwrap();
     assert_eq!((ask("b").await, ask("a").await), (3, 1));
 }
@@ -252,7 +253,8 @@ async fn callers_at_followers_and_instances_outlast_the_leader() {
         let credential = cluster.create_credential(name, &[], &["draws"]).await;
         cluster.start_instance(&credential, TestNode::builder()).await.unwrap()
     };
-    let (web, other) = (start("web").await, start("other").await);
+    let web = start("web").await;
+    let other = start("other").await;
     let leader = cluster.leader().await;
     let follower = cluster.node(leader % 3 + 1).publisher().clone();
     let second = async {

@@ -144,7 +144,7 @@ async fn kill_leaders_for_a_year(cluster: &mut TestCluster) -> u64 {
         let node = cluster.node(cluster.leader().await).handle().clone();
         let next = node.read_state(|it| it.cron_schedules().values().map(|it| it.next_ms).min());
         let due_ms = next.await.unwrap().unwrap();
-        if END_MS <= due_ms {
+        if due_ms >= END_MS {
             return n_kills;
         }
         let until = |wall_ms: u64| Duration::from_millis(wall_ms.saturating_sub(node.wall_ms()));
@@ -180,7 +180,9 @@ async fn each_tick_comes_once<V: Version>(n_nights: usize) {
             .filter_map(|it| it.due.strip_prefix(day))
             .collect()
     };
-    let (spring, autumn, n_expected) = ("2026-03-29T", "2026-10-25T", n_nights + 8);
+    let spring = "2026-03-29T";
+    let autumn = "2026-10-25T";
+    let n_expected = n_nights + 8;
     println!(
         "{n_kills} leader kills: {} of {n_expected} ticks, {} doubled, {} of {n_nights} nights; 02:30 came at {:?} in \
          spring and at {:?} in autumn",
@@ -232,10 +234,12 @@ async fn a_restart_adds_no_tick_and_an_outage_ends_with_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_service_that_is_down_is_a_problem_and_gets_no_pile_of_ticks() {
-    let (journal, cluster) = (Journal::default(), TestNode::builder().start_cluster(1).await);
+    let journal = Journal::default();
+    let cluster = TestNode::builder().start_cluster(1).await;
     let credential = cluster.create_credential(GROUP, &["jobs=tidings.schedules"], &[]).await;
     let start = || cluster.start_instance(&credential, journal.service::<Hourly>());
-    let (instance, node) = (start().await.unwrap(), cluster.node(1));
+    let instance = start().await.unwrap();
+    let node = cluster.node(1);
     sleep(2.secs()).await;
     instance.stop().await;
     skip(1.hours()).await;
@@ -256,7 +260,8 @@ async fn a_service_that_is_down_is_a_problem_and_gets_no_pile_of_ticks() {
 /// The version that has started last is not always the version that stays.
 #[tokio::test(start_paused = true)]
 async fn a_schedule_follows_the_versions_that_keep_running() {
-    let (journal, cluster) = (Journal::default(), TestNode::builder().start_cluster(1).await);
+    let journal = Journal::default();
+    let cluster = TestNode::builder().start_cluster(1).await;
     let credential = cluster.create_credential(GROUP, &["jobs=tidings.schedules"], &[]).await;
     let start = async |version| cluster.start_instance(&credential, version).await.unwrap();
     let cron_after = async |time| {

@@ -427,8 +427,10 @@ impl Ledger {
 /// after a failed event. Each of fifty keys asks, gets an answer and asks again.
 #[tokio::test(start_paused = true)]
 async fn interleaved_types_are_handled_in_large_batches_and_in_order() {
-    let (seen_by, n_batches) = (Seen::default(), Arc::new(Mutex::new(0)));
-    let (for_workers, n_for_workers) = (Arc::clone(&seen_by), Arc::clone(&n_batches));
+    let seen_by = Seen::default();
+    let n_batches = Arc::new(Mutex::new(0));
+    let for_workers = Arc::clone(&seen_by);
+    let n_for_workers = Arc::clone(&n_batches);
     let node = TestNode::start(move || Ledger {
         seen: Arc::clone(&for_workers),
         n_batches: Arc::clone(&n_for_workers),

@@ -192,18 +192,20 @@ impl Service for Sensor {
 
 impl Sensor {
     async fn single(&mut self, request: Single, cx: &mut Cx) -> Handled {
-        match request.is_delayed {
-            true => cx.emit_in(1.secs(), INFINITE),
-            false => cx.emit(INFINITE),
+        if request.is_delayed {
+            cx.emit_in(1.secs(), INFINITE)
+        } else {
+            cx.emit(INFINITE)
         }
         Ok(())
     }
 
     async fn batched(&mut self, batch: Batch<Batched>, cx: &mut BatchCx) -> Handled {
         for item in batch {
-            match item.event.is_delayed {
-                true => cx.emit_in(item.idx(), 1.secs(), INFINITE),
-                false => cx.emit(item.idx(), INFINITE),
+            if item.event.is_delayed {
+                cx.emit_in(item.idx(), 1.secs(), INFINITE)
+            } else {
+                cx.emit(item.idx(), INFINITE)
             }
         }
         Ok(())

@@ -35,7 +35,8 @@ fn unsynced_pages_survive_in_any_combination() {
         write(&*a, &[2; 2 * PAGE], 0);
         write(&*b, &[2; PAGE], 0);
         disk.crash_as(outcome(Survivors::Some, seed));
-        let (a, b) = (disk.bytes("a").unwrap(), disk.bytes("b").unwrap());
+        let a = disk.bytes("a").unwrap();
+        let b = disk.bytes("b").unwrap();
         for page in a.chunks(PAGE).chain([&b[..]]) {
             assert!(page.iter().all(|&byte| byte == page[0]), "a page is old or new");
         }
@@ -48,7 +49,8 @@ fn unsynced_pages_survive_in_any_combination() {
 /// results.
 #[test]
 fn pages_are_torn_at_bytes_and_by_sectors() {
-    let (mut cuts, mut n_by_sectors) = (BTreeSet::new(), 0);
+    let mut cuts = BTreeSet::new();
+    let mut n_by_sectors = 0;
     for seed in 0..400 {
         let torn = || {
             let disk = MemoryDisk::new();
@@ -264,7 +266,8 @@ impl DiskObserver for Notes {
 /// file's current name, and no failed writes.
 #[test]
 fn observer_sees_writes_and_syncs() {
-    let (disk, notes) = (MemoryDisk::new(), Arc::new(Notes::default()));
+    let disk = MemoryDisk::new();
+    let notes = Arc::new(Notes::default());
     disk.observer(notes.clone());
     let file = disk.create("tmp").unwrap();
     file.write_at(&mut [IoSlice::new(b"ab"), IoSlice::new(b"c")], 5).unwrap();

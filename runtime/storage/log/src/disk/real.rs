@@ -354,10 +354,8 @@ mod tests {
     fn existing_directories_are_made_durable() {
         for is_there in [false, true] {
             let mut synced = Vec::new();
-            let make = |_: &Path| match is_there {
-                true => Err(io::ErrorKind::AlreadyExists.into()),
-                false => Ok(()),
-            };
+            let make =
+                |_: &Path| if is_there { Err(io::ErrorKind::AlreadyExists.into()) } else { Ok(()) };
             let sync = |path: &Path| {
                 synced.push(path.to_owned());
                 Ok(())
@@ -378,7 +376,8 @@ mod tests {
         let whole = parts.concat();
         for taken in [1, 2, 3, 7, 100, 4096, usize::MAX] {
             let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
-            let (mut file, mut n_calls) = (vec![0; 9], 0);
+            let mut file = vec![0; 9];
+            let mut n_calls = 0;
             let written = write_all(&mut slices, 9, |some, at| {
                 assert!(some.len() <= PARTS_MAX);
                 assert_eq!(at, file.len() as u64);
@@ -417,7 +416,8 @@ mod tests {
     fn short_reads_are_continued() {
         let file: Vec<u8> = (0..=255).collect();
         for taken in [1, 3, 64, 999] {
-            let (mut buffer, mut n_calls) = ([0; 200], 0);
+            let mut buffer = [0; 200];
+            let mut n_calls = 0;
             let n_read = read_all(&mut buffer, 100, |buffer, at| {
                 n_calls += 1;
                 if n_calls % 2 == 0 {

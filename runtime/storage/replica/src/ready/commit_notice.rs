@@ -17,7 +17,7 @@ const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(5);
 impl Consensus {
     /// Sends or schedules the notice of these newly committed entries.
     pub(super) fn note_committed(&mut self, entries: &[Entry]) {
-        let has_followers = self.is_leader() && 1 < self.raft.raft.prs().iter().len();
+        let has_followers = self.is_leader() && self.raft.raft.prs().iter().len() > 1;
         if entries.is_empty() || !has_followers {
             return;
         }

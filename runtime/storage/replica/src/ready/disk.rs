@@ -23,7 +23,7 @@ impl Consensus {
 
     /// Whether the store cannot flush as fast as entries write to it.
     fn is_buffer_full(&self) -> bool {
-        self.buffer_bytes_max <= self.store.buffer_bytes()
+        self.store.buffer_bytes() >= self.buffer_bytes_max
     }
 
     /// Whether the entries of a message fit on the disk and into the buffer of the store. Otherwise the message counts as lost, and
@@ -101,7 +101,7 @@ impl Consensus {
     /// write for longer than two elections take. Likewise if the buffer of the store fills up and cannot be flushed.
     pub(crate) fn hand_over_from_bad_disk(&mut self, has_flush_failed: bool) {
         let stalled_max = 2 * TICK * self.timeouts.election_ticks_min() as u32;
-        let is_stalled = |since: Duration| stalled_max < self.now.saturating_sub(since);
+        let is_stalled = |since: Duration| self.now.saturating_sub(since) > stalled_max;
         let own = self.disk_health(self.raft.raft.id);
         let cannot_write = own.is_full()
             || self.writes.since().is_some_and(is_stalled)
@@ -126,7 +126,7 @@ impl Consensus {
     /// replicas try twice before it campaigns. It still votes as soon as any other replica would.
     pub(super) fn defers_election(&mut self) -> bool {
         let is_overdue = !self.is_leader()
-            && self.timeouts.election_ticks_min() <= self.raft.raft.election_elapsed
+            && self.raft.raft.election_elapsed >= self.timeouts.election_ticks_min()
             && self.is_damaged();
         self.n_deferred_ticks = if is_overdue { self.n_deferred_ticks + 1 } else { 0 };
         is_overdue && self.n_deferred_ticks <= 2 * self.timeouts.election_ticks_end()

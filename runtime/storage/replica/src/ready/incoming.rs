@@ -98,7 +98,8 @@ impl Consensus {
     }
 
     fn accept(&mut self, mut message: Message) {
-        let (from, term) = (message.from, message.term);
+        let from = message.from;
+        let term = message.term;
         let sent = wire::stamp(&message);
         let is_grant = matches!(
             message.get_msg_type(),
@@ -139,7 +140,8 @@ impl Consensus {
     /// A pre-vote can commit entries without changing the term. They may have been committed in the
     /// candidate's term, and the leader of an earlier term would take them for a fork.
     fn step_pre_vote(&mut self, request: Message) {
-        let (committed, candidate_term) = (self.committed(), request.term - 1);
+        let committed = self.committed();
+        let candidate_term = request.term - 1;
         self.step(request);
         if committed < self.committed() && self.raft.raft.term < candidate_term {
             self.raft.raft.become_follower(candidate_term, INVALID_ID);

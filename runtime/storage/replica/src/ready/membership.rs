@@ -53,12 +53,14 @@ impl Consensus {
     /// Whether the membership change up to this entry is over, and a majority knows that. A voter that
     /// does not know it would ask the old voters to elect it.
     pub(crate) fn is_change_over(&self, index: LogIndex) -> bool {
-        let (raft, conf) = (&self.raft.raft, self.conf());
+        let raft = &self.raft.raft;
+        let conf = self.conf();
         let knows = |voter: u64| {
             let progress = raft.prs().get(voter);
-            match voter == raft.id {
-                true => index <= self.writes.stored_commit(),
-                false => progress.is_some_and(|it| index.get() <= it.committed_index),
+            if voter == raft.id {
+                index <= self.writes.stored_commit()
+            } else {
+                progress.is_some_and(|it| index.get() <= it.committed_index)
             }
         };
         conf.voters_outgoing.is_empty() && is_majority(conf, knows)
@@ -97,7 +99,8 @@ impl Consensus {
 
     /// The members, as this leader sees them.
     pub(crate) fn nodes(&self) -> Nodes<'_> {
-        let (raft, store) = (&self.raft.raft, self.raft.store());
+        let raft = &self.raft.raft;
+        let store = self.raft.store();
         let is_current = |&(&node, progress): &(&u64, &Progress)| {
             node == raft.id || self.has_log(progress) && self.responds(node)
         };
@@ -108,8 +111,9 @@ impl Consensus {
     /// Whether a member has the whole log except for the entries that are still in this leader's
     /// memory. The member gets these entries within a moment.
     fn has_log(&self, progress: &Progress) -> bool {
-        let (log, next) = (&self.raft.store().log, LogIndex::new(progress.matched).next());
-        0 < progress.matched && (log.last_index() < next || log.entry(next).is_some())
+        let log = &self.raft.store().log;
+        let next = LogIndex::new(progress.matched).next();
+        progress.matched > 0 && (log.last_index() < next || log.entry(next).is_some())
     }
 
     /// How each member is doing, as this leader sees it.
@@ -122,7 +126,8 @@ impl Consensus {
         let raft = &self.raft.raft;
         let progress = raft.prs().get(node.get().into())?;
         let disk = self.disk_health(node.get().into());
-        let (is_full, is_damaged) = (disk.is_full(), disk.is_damaged);
+        let is_full = disk.is_full();
+        let is_damaged = disk.is_damaged;
         if node == self.node {
             return Some(MemberStatus { is_full, is_damaged, ..MemberStatus::healthy(node) });
         }
@@ -170,7 +175,8 @@ impl Consensus {
         let raft = &self.raft.raft;
         let rank = |&&node: &&u64| {
             let disk = self.disk_health(node);
-            let (is_full, is_damaged) = (disk.is_full(), disk.is_damaged);
+            let is_full = disk.is_full();
+            let is_damaged = disk.is_damaged;
             (!is_full, !is_damaged, raft.prs().get(node).map(|progress| progress.matched))
         };
         let others =

@@ -18,7 +18,8 @@ use crate::wire::{self, Lineage};
 impl Consensus {
     pub(super) fn send(&mut self, messages: Vec<Message>, out: &mut Vec<Output>) {
         for mut message in messages {
-            let (to, term) = (message.to, message.term);
+            let to = message.to;
+            let term = message.term;
             match message.get_msg_type() {
                 MessageType::MsgSnapshot => self.want_snapshot(&message),
                 MessageType::MsgAppend => {
@@ -82,7 +83,8 @@ impl Consensus {
     /// Tells a follower that this leader's log lacks the entry that the follower has committed at
     /// this index.
     pub(super) fn send_fork_notice(&self, to: NodeId, index: u64, out: &mut Vec<Output>) {
-        let (from, term) = (self.raft.raft.id, self.raft.raft.term);
+        let from = self.raft.raft.id;
+        let term = self.raft.raft.term;
         let mut notice = Message { from, to: to.get().into(), term, index, ..Message::default() };
         notice.set_msg_type(MessageType::MsgHeartbeat);
         let lineage =

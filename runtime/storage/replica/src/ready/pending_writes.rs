@@ -84,7 +84,8 @@ impl PendingWrites {
         let pending = self.pending.pop_front()?;
         self.stored_commit = self.stored_commit.max(pending.commit);
         if pending.restored.is_some() {
-            (self.held_back.restored, self.held_back.last) = (pending.restored, LogIndex::ZERO);
+            self.held_back.restored = pending.restored;
+            self.held_back.last = LogIndex::ZERO;
         }
         if let Some((_, last)) = pending.entries {
             self.held_back.last = self.held_back.last.max(last);
@@ -116,7 +117,8 @@ mod tests {
 
     fn wait(job: u64, entries: Option<(u64, u64)>, restored: Option<u64>) -> PendingWrite {
         let entries = entries.map(|(first, last)| (LogIndex::new(first), LogIndex::new(last)));
-        let (restored, messages) = (restored.map(LogIndex::new), Vec::new());
+        let restored = restored.map(LogIndex::new);
+        let messages = Vec::new();
         PendingWrite {
             job,
             number: job,

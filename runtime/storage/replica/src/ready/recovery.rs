@@ -92,7 +92,7 @@ impl Consensus {
     pub(super) fn tick_without_election(&mut self) {
         let raft = &mut self.raft.raft;
         raft.election_elapsed += 1;
-        if self.timeouts.election_ticks_min() <= raft.election_elapsed {
+        if raft.election_elapsed >= self.timeouts.election_ticks_min() {
             let term = raft.term;
             raft.become_follower(term, INVALID_ID);
         }

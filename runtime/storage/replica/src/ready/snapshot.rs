@@ -126,11 +126,14 @@ impl Consensus {
     ) {
         let mut snapshot = Snapshot { data: digest, ..Snapshot::default() };
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (index.get(), snapshot_term.get());
+        metadata.index = index.get();
+        metadata.term = snapshot_term.get();
         metadata.set_conf_state(conf);
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
-        (message.from, message.to, message.term) = (from, self.raft.raft.id, term);
+        message.from = from;
+        message.to = self.raft.raft.id;
+        message.term = term;
         message.set_snapshot(snapshot);
         self.step(message);
     }

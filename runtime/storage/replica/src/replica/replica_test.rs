@@ -234,7 +234,8 @@ impl World {
     }
 
     fn open(&self, idx: usize, out: &mut Vec<Output>) -> Result<(Replica, Writer), OpenError> {
-        let (seed, node) = (self.seed, &self.nodes[idx]);
+        let seed = self.seed;
+        let node = &self.nodes[idx];
         let fresh = Identity {
             cluster: ClusterId::new([7; 16]),
             node: NodeId::new(node.id),
@@ -257,7 +258,8 @@ impl World {
             replay: opened.replay,
         };
         let options = ReplicaOptions::new(NodeId::new(node.id), seed ^ u64::from(node.start));
-        let (flush_bytes, buffer_bytes_max) = (BUFFER_BYTES_MAX / 4, BUFFER_BYTES_MAX);
+        let flush_bytes = BUFFER_BYTES_MAX / 4;
+        let buffer_bytes_max = BUFFER_BYTES_MAX;
         let options = ReplicaOptions { flush_bytes, buffer_bytes_max, ..options };
         Ok((Replica::open(options, recovered, self.now(), out)?, opened.writer))
     }
@@ -267,7 +269,8 @@ impl World {
             return;
         }
         self.nodes[idx].start += 1;
-        let (seed, mut out) = (self.seed, Vec::new());
+        let seed = self.seed;
+        let mut out = Vec::new();
         let opened = self.open(idx, &mut out);
         let node = &mut self.nodes[idx];
         let (replica, writer) =
@@ -315,7 +318,8 @@ impl World {
     }
 
     fn install(&mut self, idx: usize, written: &Checkpoint) {
-        let (start, index) = (self.nodes[idx].start, written.index);
+        let start = self.nodes[idx].start;
+        let index = written.index;
         if self.is_disturbed(idx, Disturbance::BeforeWrite) {
             return self.crash_and_restart(idx, 0);
         }
@@ -357,7 +361,8 @@ impl World {
     }
 
     fn take(&mut self, idx: usize, out: Vec<Output>) {
-        let (id, start) = (self.nodes[idx].id, self.nodes[idx].start);
+        let id = self.nodes[idx].id;
+        let start = self.nodes[idx].start;
         for output in out {
             match output {
                 Output::Write(job) => {
@@ -500,7 +505,8 @@ impl World {
         for effect in effects {
             let Effect::BatchReply(published) = effect else { continue };
             let client = self.clients.iter_mut().find(|it| it.producer == published.producer);
-            let (client, sequence) = (client.unwrap(), published.sequence.get());
+            let client = client.unwrap();
+            let sequence = published.sequence.get();
             let Ok(offset_range) = published.result else {
                 panic!("seed {}: {:?}", self.seed, published.result);
             };
@@ -686,7 +692,8 @@ fn batch_of(token: Token, producer: ProducerId, sequence: u64, payload: &[u8]) -
     let mut records = RecordsBuilder::with_capacity(200);
     let id = format!("{producer}-{sequence}");
     for _ in 0..=sequence % 2 {
-        let (kind, key) = ("user.signed_up.v1", &b"user-1"[..]);
+        let kind = "user.signed_up.v1";
+        let key = &b"user-1"[..];
         records.push(&NewEvent { id: &id, kind, key, time_ms: 1, headers: &[], payload });
     }
     let body = records.finish(TOPIC, producer, Sequence::new(sequence));
@@ -697,7 +704,8 @@ fn batch_of(token: Token, producer: ProducerId, sequence: u64, payload: &[u8]) -
 fn stored(replica: &Replica) -> Vec<(ProducerId, u64, OffsetRange)> {
     let reader = replica.reader();
     let start = replica.state().topics().find(|topic| topic.id == TOPIC);
-    let (mut from, mut batches) = (start.map_or(0, |topic| topic.start.get()), Vec::new());
+    let mut from = start.map_or(0, |topic| topic.start.get());
+    let mut batches = Vec::new();
     loop {
         let blocks = match reader.read_tail(TOPIC, Offset::new(from), 64 * 1024) {
             TailRead::Hit(blocks) => blocks,
@@ -709,7 +717,8 @@ fn stored(replica: &Replica) -> Vec<(ProducerId, u64, OffsetRange)> {
             block.records.check().unwrap();
             assert_eq!(block.offset_range.first.get(), from, "offsets have no gap");
             from += u64::from(block.offset_range.n_events);
-            let (producer, sequence) = (block.records.producer, block.records.sequence.get());
+            let producer = block.records.producer;
+            let sequence = block.records.sequence.get();
             batches.push((producer, sequence, block.offset_range));
         }
     }
@@ -803,9 +812,11 @@ fn run(seed: u64, seconds: u64) -> RunReport {
         world.after(0, SimEvent::Publish(idx));
     }
     for _ in 0..seconds {
-        let (at, idx) = (world.below(seconds * 1_000 * MS), world.below(3) as usize);
+        let at = world.below(seconds * 1_000 * MS);
+        let idx = world.below(3) as usize;
         world.after(at, SimEvent::Crash(idx));
-        let (at, idx) = (world.below(seconds * 1_000 * MS), world.below(3) as usize);
+        let at = world.below(seconds * 1_000 * MS);
+        let idx = world.below(3) as usize;
         world.after(at, SimEvent::Nonsense(idx));
     }
     world.run_until(seconds * 1_000 * MS);
@@ -1041,7 +1052,8 @@ fn any_message(rng: &mut SplitMix, last: u64, term: u64) -> Option<Bytes> {
             }
             _ => wire::entry(EntryType::EntryNormal, entry_term, Bytes::new()),
         };
-        let (n_entries, mut entries) = (rng.below(4), Vec::new());
+        let n_entries = rng.below(4);
+        let mut entries = Vec::new();
         let mut entry_term = message.log_term.max(1);
         for _ in 0..n_entries {
             entry_term += rng.below(2);
@@ -1064,7 +1076,9 @@ fn elect(world: &mut World) {
         let status = world.replica(0).status();
         let mut message = Message::default();
         message.set_msg_type(kind);
-        (message.from, message.to, message.term) = (from, 1, status.term.get());
+        message.from = from;
+        message.to = 1;
+        message.term = status.term.get();
         match kind {
             MessageType::MsgRequestPreVoteResponse => message.term += 1,
             MessageType::MsgAppendResponse => message.index = status.last_index.get(),
@@ -1080,12 +1094,14 @@ fn elect(world: &mut World) {
 /// Meanwhile the disk is fast or slow, and the replica votes, leads and follows.
 #[test]
 fn messages_of_peers_never_cause_a_panic() {
-    let (mut n_led, mut n_halted) = (0, 0);
+    let mut n_led = 0;
+    let mut n_halted = 0;
     for seed in 0..80 {
         let mut rng = SplitMix::new(seed);
         let mut world = World::new(seed, 3, &[1, 2, 3]);
         // The peers are not running. Their messages come from this test.
-        (world.nodes[1].running, world.nodes[2].running) = (None, None);
+        world.nodes[1].running = None;
+        world.nodes[2].running = None;
         for _ in 0..400 {
             let status = world.replica(0).status();
             n_led += usize::from(status.role == Role::Leader);
@@ -1093,7 +1109,8 @@ fn messages_of_peers_never_cause_a_panic() {
                 n_halted += 1;
                 break;
             }
-            let (last, term) = (status.last_index.get(), status.term.get());
+            let last = status.last_index.get();
+            let term = status.term.get();
             match rng.below(12) {
                 0 => world.run_for(60 * MS),
                 1 => world.run_for(3 * MS),

@@ -41,8 +41,8 @@ impl Replica {
         if self.majority.is_full() {
             self.majority = self.consensus.majority_health();
         }
-        let (space, n_left) =
-            (self.reader.space().max(self.majority.space), self.reader.prepared_bytes());
+        let space = self.reader.space().max(self.majority.space);
+        let n_left = self.reader.prepared_bytes();
         if !has_disk_space(&proposal, space, n_left) {
             // If only this disk is full, another node is about to lead.
             let is_full = self.majority.is_full();
@@ -80,7 +80,8 @@ impl Replica {
     }
 
     fn check_shares(&mut self, now: Duration) {
-        let ((due_at, due_bytes), log_bytes) = (self.shares_due, self.state().log_bytes());
+        let (due_at, due_bytes) = self.shares_due;
+        let log_bytes = self.state().log_bytes();
         if now < due_at && log_bytes < due_bytes {
             return;
         }
@@ -102,7 +103,8 @@ impl Replica {
     /// Proposes the sizes of events that have shrunk in the archive, and the checkpoint that further events need
     /// to get there in time.
     fn follow_archive(&mut self, now: StepTime) {
-        let (state, archive) = (self.applier.state(), self.reader.archive());
+        let state = self.applier.state();
+        let archive = self.reader.archive();
         let sizes = state.due_archived_sizes(|topic, offsets| {
             let is_archived = offsets.end <= archive.first_missing(topic, offsets.start);
             is_archived.then(|| archive.size_of(topic, offsets))
@@ -125,8 +127,9 @@ impl Replica {
 
     /// Proposes the trim and the purge that are due.
     fn apply_retention(&mut self, now: StepTime) {
-        let (state, retention, now_ms) =
-            (self.applier.state(), self.retention, self.clock.read_ms(now));
+        let state = self.applier.state();
+        let retention = self.retention;
+        let now_ms = self.clock.read_ms(now);
         if !state.expired(&retention, now_ms).is_empty() {
             self.proposals.admit_own(Command::Trim { retention }, now.mono);
         }

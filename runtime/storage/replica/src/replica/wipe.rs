@@ -19,7 +19,8 @@ impl Replica {
 
     /// Starts a wipe that is due, and reports the last wipe.
     pub(super) fn tick_wipes(&mut self, now: StepTime, out: &mut Vec<Output>) {
-        let (state, now_ms) = (self.applier.state(), self.clock.read_ms(now));
+        let state = self.applier.state();
+        let now_ms = self.clock.read_ms(now);
         if state.last_erased_entry() == LogIndex::ZERO {
             return;
         }

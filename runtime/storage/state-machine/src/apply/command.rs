@@ -38,7 +38,8 @@ pub(super) fn apply(
 ) -> Result<CommandReply, Refused> {
     let command = parse(state, body)?;
     let losses = losses::of_command(state, &command);
-    let (last_topic, n_groups) = (state.topics.last_id(), state.groups.len());
+    let last_topic = state.topics.last_id();
+    let n_groups = state.groups.len();
     let changes_scope_or_room = matches!(
         command,
         Command::ChangeCredential { .. }
@@ -142,7 +143,8 @@ fn execute(
         }
         Command::SetPaused { group, is_paused } => {
             let found = group_mut(&mut state.groups, group)?;
-            (found.is_paused, found.idle_since_ms) = (is_paused, state.ts_ms);
+            found.is_paused = is_paused;
+            found.idle_since_ms = state.ts_ms;
             effects.push(Effect::Paused { group, is_paused });
             Ok(CommandReply::Done)
         }
@@ -229,7 +231,8 @@ fn execute(
         }
         Command::SkipEvents { events } => Ok(erase::skip(state, &events, effects)),
         Command::Erase { scope, through, cut, is_urgent } => {
-            let (index, ts_ms) = (state.applied, state.ts_ms);
+            let index = state.applied;
+            let ts_ms = state.ts_ms;
             erase::erase(state, Erasure { index, through, cut, scope, ts_ms, is_urgent }, effects)
         }
         Command::ResetState { group } => keyed_state::reset_state(state, group, effects),
@@ -392,7 +395,8 @@ fn subscribe(
     (topics, start): (Vec<TopicName>, GroupStart),
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
-    let (mut is_replayed, mut missed) = (false, Vec::new());
+    let mut is_replayed = false;
+    let mut missed = Vec::new();
     for name in topics {
         let topic = state.topics.id(&name).unwrap_or_else(|| {
             let topic = state.topics.create(name.clone());
@@ -413,7 +417,7 @@ fn subscribe(
         state.readers.insert(topic, group);
         has_changed |= is_new;
         let n_events = if start == GroupStart::Replay { floor.get() } else { n_skipped };
-        if start != GroupStart::Now && 0 < n_events {
+        if start != GroupStart::Now && n_events > 0 {
             found.missing_mut(topic).n_deleted = n_events;
             missed.push(Effect::Missed { group, topic, n_events });
         }
@@ -454,7 +458,7 @@ fn check_group(
     credential: Option<&CredentialName>,
     names: &[TopicName],
 ) -> Result<(), Refused> {
-    if known.is_none() && GROUPS_MAX <= state.groups.len() {
+    if known.is_none() && state.groups.len() >= GROUPS_MAX {
         return Err(Refused::TooManyGroups);
     }
     let topics: BTreeSet<_> = names.iter().collect();
@@ -470,7 +474,7 @@ fn check_group(
     let declarer = credential.map_or(Creator::Trusted, Creator::Credential);
     let n_everywhere: usize = state.groups.values().map(|group| group.n_positions()).sum();
     if patterns::places_after(state, known, declarer, names).is_none()
-        || ALL_SUBSCRIPTIONS_MAX < n_everywhere + n_added
+        || n_everywhere + n_added > ALL_SUBSCRIPTIONS_MAX
     {
         return Err(Refused::TooManySubscriptions);
     }
@@ -501,7 +505,7 @@ fn filters_after(
 ) -> Result<EventFilters, Refused> {
     let known = known.and_then(|group| state.groups.get(&group));
     let before = known.map(|group| Arc::clone(&group.filters)).unwrap_or_default();
-    let has_timers = known.and_then(|group| group.state).is_some_and(|it| 0 < it.n_timers);
+    let has_timers = known.and_then(|group| group.state).is_some_and(|it| it.n_timers > 0);
     let kept: &[_] = match declared {
         DeclaredTypes::Add(_) => &before,
         // After a rollback, fired timers wait for their handler instead of being skipped.
@@ -509,11 +513,11 @@ fn filters_after(
         DeclaredTypes::Replace(_) => &[],
     };
     let filters: EventFilters = declared.filters().iter().chain(kept).cloned().collect();
-    if filters.iter().any(|filter| ID_BYTES_MAX < filter.kind().len()) {
+    if filters.iter().any(|filter| filter.kind().len() > ID_BYTES_MAX) {
         return Err(Refused::Malformed);
     }
     let n_everywhere: usize = state.groups.values().map(|group| group.filters.len()).sum();
-    if !filters.is_within_limits() || ALL_TYPES_MAX < n_everywhere - before.len() + filters.len() {
+    if !filters.is_within_limits() || n_everywhere - before.len() + filters.len() > ALL_TYPES_MAX {
         return Err(Refused::TooManyTypes);
     }
     Ok(filters)
@@ -575,9 +579,10 @@ fn count_crashes(
     for poison_event in events {
         let &PoisonEvent { group, topic, offset, .. } = poison_event;
         let Ok(found) = group_mut(groups, group) else { continue };
-        let counted = match is_retracted {
-            true => found.retract_crash(poison_event, quota),
-            false => found.count_crash(poison_event, *ts_ms, topics, quota),
+        let counted = if is_retracted {
+            found.retract_crash(poison_event, quota)
+        } else {
+            found.count_crash(poison_event, *ts_ms, topics, quota)
         };
         if let Some((n_crashes, failures)) = counted {
             effects.push(Effect::CrashCounted { group, topic, offset, n_crashes, failures });

@@ -32,7 +32,7 @@ pub(super) fn store(
         check_owner(state, name, definition)?;
     }
     let n_new = schedules.iter().filter(|(name, ..)| !state.cron.all().contains_key(name)).count();
-    if SCHEDULES_MAX < state.cron.all().len() + n_new {
+    if state.cron.all().len() + n_new > SCHEDULES_MAX {
         return Err(ScheduleRefused::TooMany.into());
     }
     if let Some(group) = group {
@@ -74,7 +74,7 @@ fn check_room_of_group(
     effects: &mut Vec<Effect>,
 ) -> Result<(), Refused> {
     let owners = || state.cron.all().values().map(|it| it.definition.group);
-    if GROUP_SCHEDULES_MAX < owners().filter(|&owner| owner == Some(group)).count() + n_new {
+    if owners().filter(|&owner| owner == Some(group)).count() + n_new > GROUP_SCHEDULES_MAX {
         return Err(ScheduleRefused::TooMany.into());
     }
     let found = state.groups.get(&group).ok_or(Refused::NoSuchGroup { group })?;

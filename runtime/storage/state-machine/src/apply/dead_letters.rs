@@ -76,7 +76,7 @@ pub(super) fn edit(
         return Err(Refused::NotOnlyPayload);
     }
     // A larger row would fit into no command that redrives it.
-    if (DEAD_LETTER_BYTES_MAX as u64) < row.n_bytes() {
+    if row.n_bytes() > DEAD_LETTER_BYTES_MAX as u64 {
         return Err(Refused::DeadLetterTooLarge { n_bytes: row.n_bytes() });
     }
     if !dead_letters.has_room(row.n_bytes().saturating_sub(n_bytes_before)) {
@@ -94,7 +94,7 @@ pub(super) fn forget_from(
     totals: DeadLetterTotals,
     index: LogIndex,
 ) -> Option<Effect> {
-    (0 < totals.n_rows).then(|| {
+    (totals.n_rows > 0).then(|| {
         dead_letters.remove(topic, totals, index);
         let keys = DeadLetterKey::range_from(topic, from);
         Effect::Write(StoreWrite::DeleteRange { table: Table::DeadLetters(group), keys })
@@ -112,7 +112,8 @@ pub(super) fn forget_topic(
 }
 
 pub(super) fn put(group: GroupId, row: &DeadLetterRow) -> Effect {
-    let (key, value) = (row.key().encode(), row.encode());
+    let key = row.key().encode();
+    let value = row.encode();
     Effect::Write(StoreWrite::Put { table: Table::DeadLetters(group), key, value })
 }
 
@@ -127,7 +128,7 @@ fn check_rows(
 ) -> Result<(), Refused> {
     let mut seen = BTreeSet::new();
     for (topic, offset) in events {
-        let can_be_row = 0 < dead_letters.stored_of(topic).n_rows
+        let can_be_row = dead_letters.stored_of(topic).n_rows > 0
             && !dead_letters.is_redriven(topic, offset)
             && seen.insert((topic, offset));
         if !can_be_row {
@@ -148,6 +149,7 @@ fn is_same_event(before: &Bytes, after: &Bytes) -> bool {
     let (Some((topic, before)), Some((other, after))) = (only(before), only(after)) else {
         return false;
     };
-    let (before, after) = (before.as_new(), after.as_new());
+    let before = before.as_new();
+    let after = after.as_new();
     topic == other && NewEvent { payload: b"", ..before } == NewEvent { payload: b"", ..after }
 }

@@ -31,7 +31,7 @@ impl StateMachine {
             (CredentialChange::Create(_), Some(_)) => {
                 return Err(Refused::CredentialExists { name });
             }
-            (CredentialChange::Create(_), None) if CREDENTIALS_MAX <= self.credentials.len() => {
+            (CredentialChange::Create(_), None) if self.credentials.len() >= CREDENTIALS_MAX => {
                 return Err(Refused::TooManyCredentials);
             }
             (CredentialChange::Create(credential), None) => *credential,
@@ -48,7 +48,7 @@ impl StateMachine {
             }
             (CredentialChange::SetExpiry(expiry), Some(old)) => Credential { expiry, ..old },
         };
-        if PERMISSIONS_MAX < changed.permissions.n_names() {
+        if changed.permissions.n_names() > PERMISSIONS_MAX {
             return Err(Refused::TooManyPermissions);
         }
         Arc::make_mut(&mut self.credentials).insert(name, Arc::new(changed));
@@ -68,7 +68,7 @@ impl StateMachine {
                     schema.owner.check_permission((name, permissions), &topic.name).is_err()
                 })
         });
-        effects.extend((0 < n_removed).then_some(Effect::SchemasChanged));
+        effects.extend((n_removed > 0).then_some(Effect::SchemasChanged));
     }
 
     /// A repeat gets the same reply.

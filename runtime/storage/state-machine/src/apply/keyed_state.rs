@@ -63,7 +63,8 @@ pub(super) fn apply_key_transactions(
         }
     }
     let found = group_mut(&mut state.groups, group).expect("just found");
-    (found.state, found.handles_own_events) = (Some(totals), handles_own_events);
+    found.state = Some(totals);
+    found.handles_own_events = handles_own_events;
     // Different keys have mostly consecutive offsets, so settling them together takes a few ranges.
     for (topic, mut offsets) in settled {
         for range in ack_ranges(&mut offsets) {
@@ -115,13 +116,15 @@ pub(super) fn write_row(
         effects.push(Effect::Write(StoreWrite::Delete { table, key: removed.index_key(&key) }));
     }
     for added in timers.iter().filter(|timer| !old_timers.contains(timer)) {
-        let (key, value) = (added.index_key(&key), Bytes::new());
+        let key = added.index_key(&key);
+        let value = Bytes::new();
         effects.push(Effect::Write(StoreWrite::Put { table, key, value }));
     }
     let table = Table::State(group);
-    effects.push(Effect::Write(match row.is_empty() {
-        true => StoreWrite::Delete { table, key },
-        false => StoreWrite::Put { table, key, value: row },
+    effects.push(Effect::Write(if row.is_empty() {
+        StoreWrite::Delete { table, key }
+    } else {
+        StoreWrite::Put { table, key, value: row }
     }));
 }
 

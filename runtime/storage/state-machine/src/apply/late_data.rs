@@ -46,7 +46,8 @@ pub(super) fn find(state: &mut StateMachine, kind: SectionKind, body: Bytes, eff
     }
     let now_ms = state.ts_ms;
     state.erasures.note_late_data(state.applied, |erasure| {
-        let (age_ms, scope) = (now_ms.saturating_sub(erasure.ts_ms), &erasure.scope);
+        let age_ms = now_ms.saturating_sub(erasure.ts_ms);
+        let scope = &erasure.scope;
         age_ms < KEYS_WATCHED_MS && !scope.keys.is_disjoint(&keys)
             || age_ms < OUTCOMES_WATCHED_MS && refused_topics.iter().any(|&it| scope.has_topic(it))
     });
@@ -85,7 +86,7 @@ fn dropped_keys(
 fn has_duplicates(reply: &CommandReply) -> bool {
     match reply {
         CommandReply::Scheduled(duplicates) => !duplicates.is_empty(),
-        CommandReply::Appended { n_duplicates } => 0 < *n_duplicates,
+        CommandReply::Appended { n_duplicates } => *n_duplicates > 0,
         _ => false,
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn of_command(state: &StateMachine, command: &Command) -> Vec<Loss> {
         }
         _ => Vec::new(),
     };
-    losses.retain(|loss| 0 < loss.n_events);
+    losses.retain(|loss| loss.n_events > 0);
     losses
 }
 
@@ -61,7 +61,8 @@ fn source_of(filters: &EventFilters) -> String {
 }
 
 fn of_trim(state: &StateMachine, retention: &Retention) -> Vec<Loss> {
-    let (expired, mut losses) = (state.expired(retention, state.ts_ms), Vec::new());
+    let expired = state.expired(retention, state.ts_ms);
+    let mut losses = Vec::new();
     for group in state.groups.values() {
         for (topic, start) in group.behind(|topic| Some(expired.get(&topic)?.end)) {
             let drops = state.topics.get(topic).is_some_and(|it| it.retention.drops);
@@ -107,7 +108,7 @@ fn last_tick(state: &StateMachine, name: &ScheduleName) -> Option<Loss> {
 }
 
 fn scheduled(state: &StateMachine, topic: TopicId) -> Option<Loss> {
-    let (source, n_events) =
-        (state.topics.get(topic)?.name.to_string(), state.scheduled().get(&topic)?.n_events);
+    let source = state.topics.get(topic)?.name.to_string();
+    let n_events = state.scheduled().get(&topic)?.n_events;
     Some(Loss { group: None, source, cause: LossCause::TopicRemoved, n_events })
 }

@@ -148,11 +148,12 @@ pub(super) fn follow(
 ) {
     let is_due = |id: GroupId, group: &Group| {
         let patterns = group.filters.patterns();
-        match is_affected(id) {
-            true => !patterns.is_empty() || !group.matched_topics.is_empty(),
-            false => patterns
+        if is_affected(id) {
+            !patterns.is_empty() || !group.matched_topics.is_empty()
+        } else {
+            patterns
                 .iter()
-                .any(|pattern| state.topics.after(last_topic).any(|it| pattern.matches(&it.name))),
+                .any(|pattern| state.topics.after(last_topic).any(|it| pattern.matches(&it.name)))
         }
     };
     let due: Vec<_> =
@@ -186,7 +187,7 @@ fn plan_change(state: &StateMachine, group: &Group, room: &mut Room) -> Change {
         };
         let was_matched = group.matched_topics.contains(&topic);
         // A redriven event cannot be settled without its subscription.
-        let has_redriven = || 0 < group.dead_letters.n_redriven_from(topic, Offset::ZERO);
+        let has_redriven = || group.dead_letters.n_redriven_from(topic, Offset::ZERO) > 0;
         if scope.contains(name) || (was_matched && has_redriven()) {
             change.matched.insert(topic);
         } else if was_matched {
@@ -255,7 +256,7 @@ impl Room {
             let usage = Usage { n_own, n_others: self.n_all - n_own };
             Share::Subscriptions.check(ALL_SUBSCRIPTIONS_MAX, usage, 1).is_ok()
         });
-        if !is_within_shares || ALL_SUBSCRIPTIONS_MAX <= self.n_all {
+        if !is_within_shares || self.n_all >= ALL_SUBSCRIPTIONS_MAX {
             return false;
         }
         self.n_all += 1;

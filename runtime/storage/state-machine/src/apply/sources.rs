@@ -21,7 +21,7 @@ pub(super) fn append(
     effects: &mut Vec<Effect>,
 ) -> Result<CommandReply, Refused> {
     let position = state.source_position(&source);
-    if new.position <= after || ID_BYTES_MAX < source.len() {
+    if new.position <= after || source.len() > ID_BYTES_MAX {
         return Err(Refused::Malformed);
     } else if position != after {
         return Err(Refused::SourceMoved { position });

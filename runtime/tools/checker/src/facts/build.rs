@@ -70,7 +70,8 @@ impl<'a> Builder<'a> {
             topic_names,
             ..Facts::default()
         };
-        let (reads, log_of) = (BTreeMap::new(), BTreeMap::new());
+        let reads = BTreeMap::new();
+        let log_of = BTreeMap::new();
         Self {
             facts,
             running: Vec::new(),
@@ -91,7 +92,8 @@ impl<'a> Builder<'a> {
             HistoryEvent::Run(run) => self.run(at, run),
             HistoryEvent::Publish { op, publisher, events, topic, place } => {
                 let topic = self.facts.topic(*topic).unwrap_or_default();
-                let (publisher, place) = (*publisher, *place);
+                let publisher = *publisher;
+                let place = *place;
                 let result = CallResult::Open;
                 self.publish(at, *op, Call { line: at, topic, publisher, place, events, result });
             }
@@ -185,7 +187,9 @@ impl<'a> Builder<'a> {
             let Some(sent) = event.and_then(|idx| self.facts.sent.get_mut(idx)) else { continue };
             sent.n_calls += 1;
             if sent.call.is_none() {
-                (sent.call, sent.topic, sent.key) = (Some(idx), call.topic, *key);
+                sent.call = Some(idx);
+                sent.topic = call.topic;
+                sent.key = *key;
             }
         }
     }
@@ -202,7 +206,8 @@ impl<'a> Builder<'a> {
             CallResult::Stored { .. } => return,
             CallResult::Open => call.result = CallResult::Stored { line: at, first },
         }
-        let (topic, events) = (call.topic, call.events);
+        let topic = call.topic;
+        let events = call.events;
         for ((event, _), offset) in events.iter().zip(first..=u64::MAX) {
             self.holds(topic, offset, *event, Source::Publisher, at);
             let event = self.facts.events.idx(*event);
@@ -244,8 +249,9 @@ impl<'a> Builder<'a> {
         let idx = topic.offsets.idx(offset)?;
         let offset_facts = topic.offset_facts.get_mut(idx)?;
         if offset_facts.source < source {
-            (offset_facts.event, offset_facts.source, offset_facts.line) =
-                (Some(event), source, line);
+            offset_facts.event = Some(event);
+            offset_facts.source = source;
+            offset_facts.line = line;
         }
         Some((idx, event))
     }
@@ -271,7 +277,7 @@ impl<'a> Builder<'a> {
         }
         let topic = self.facts.topic(topic_number)?;
         let n_places = self.facts.topics.get(topic)?.offset_facts.len();
-        if SLOTS_MAX < self.n_slots + n_places {
+        if self.n_slots + n_places > SLOTS_MAX {
             return None;
         }
         self.n_slots += n_places;

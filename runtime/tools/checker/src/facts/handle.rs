@@ -101,8 +101,8 @@ impl Builder<'_> {
             prev: None,
         };
         if self.facts.run.is_some_and(|run| run.shows_removals_by_epoch) {
-            let (queue, place) =
-                (self.facts.key_queue(&handling), (self.number_of(topic), *offset));
+            let queue = self.facts.key_queue(&handling);
+            let place = (self.number_of(topic), *offset);
             if self.late_starts.start(&handling, queue, place, self.facts.is_client(*node)) {
                 self.facts.n_late_starts += 1;
                 return;
@@ -222,7 +222,8 @@ impl Builder<'_> {
             subscription.event_facts.get_mut(start..end.max(start)).unwrap_or_default()
         {
             if event_facts.settled.is_none() {
-                (event_facts.settled, event_facts.is_settled_dead) = (Some(at), *is_dead);
+                event_facts.settled = Some(at);
+                event_facts.is_settled_dead = *is_dead;
             }
         }
     }
@@ -235,7 +236,8 @@ impl Builder<'_> {
                 let found = self.facts_of_event(*group, *event);
                 if let Some(unhandled) = found.filter(|it| it.last.or(it.dead_letter).is_none()) {
                     unhandled.is_ignored = true;
-                    (unhandled.done, unhandled.done_in_force) = (Some(0), Some(0));
+                    unhandled.done = Some(0);
+                    unhandled.done_in_force = Some(0);
                 }
             }
         }
@@ -243,15 +245,16 @@ impl Builder<'_> {
 
     fn facts_of_event(&mut self, group: u32, event: u64) -> Option<&mut EventFacts> {
         let sent = self.facts.sent.get(self.facts.event(event)?)?;
-        let (topic, offset) =
-            (self.number_of(sent.topic), self.facts.offset(sent.topic, sent.place?));
+        let topic = self.number_of(sent.topic);
+        let offset = self.facts.offset(sent.topic, sent.place?);
         self.event_facts(group, topic, offset)
     }
 
     /// Without an explicit line, an event counts as dead-lettered from the end of its last attempt;
     /// without a listed dead letter, from the attempt that dead-lettered it.
     pub(crate) fn give_up(&mut self) {
-        let (has_settled, has_broker) = (self.facts.line_kinds.settled, self.facts.has_broker());
+        let has_settled = self.facts.line_kinds.settled;
+        let has_broker = self.facts.has_broker();
         let attempts_max = self.facts.attempts_max().unwrap_or(u32::MAX);
         for subscription in &mut self.facts.subscriptions {
             for event_facts in subscription.event_facts.iter_mut().filter(|_| !has_settled) {
@@ -261,7 +264,7 @@ impl Builder<'_> {
                 let gives_up = |handling: &&Handling| match handling.end {
                     Some((_, HandlerOutcome::Dead)) => true,
                     Some((_, HandlerOutcome::Again | HandlerOutcome::Lost)) => {
-                        attempts_max <= handling.attempt
+                        handling.attempt >= attempts_max
                     }
                     _ => false,
                 };

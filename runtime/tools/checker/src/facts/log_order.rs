@@ -46,7 +46,8 @@ impl LogOrder {
 
     /// The idx of the last offset in `topic` that has this key and is certainly before the event.
     pub(crate) fn last_before(&self, event: usize, topic: usize, key: Key) -> Option<usize> {
-        let (earliest, events) = (self.earliest.get(event)?, self.of_key.get(&(topic, key))?);
+        let earliest = self.earliest.get(event)?;
+        let events = self.of_key.get(&(topic, key))?;
         let n_before = events.partition_point(|(line, _)| line < earliest);
         events.get(n_before.checked_sub(1)?).map(|(_, place)| *place)
     }

@@ -53,7 +53,7 @@ impl<R: BufRead> Lines<R> {
         if self.buffer.is_empty() {
             return Ok(None);
         }
-        if LINE_BYTES_MAX < self.buffer.len() as u64 {
+        if self.buffer.len() as u64 > LINE_BYTES_MAX {
             return Err(ReadError::TooLong { line });
         }
         self.n_read = line;

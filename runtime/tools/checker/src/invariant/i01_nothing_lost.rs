@@ -130,7 +130,8 @@ impl Search<'_> {
             (false, true) => "the last ones",
             (false, false) => "from the middle",
         };
-        let (n, of) = (missing.len(), promised.len());
+        let n = missing.len();
+        let of = promised.len();
         let (offset, event, acked) = **first;
         self.breaks.add(line, || {
             let number = self.facts.number(event);

@@ -13,7 +13,8 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     for (at, line) in facts.lines.iter().enumerate() {
         match &line.seen {
             HistoryEvent::Started { topic, offset, event, key, is_whole, .. } => {
-                let (place, key) = ((*topic, *offset), Some(*key));
+                let place = (*topic, *offset);
+                let key = Some(*key);
                 look(facts, &mut breaks, at, place, *event, key, *is_whole);
             }
             HistoryEvent::Read { topic, offset, event, is_whole, .. } => {
@@ -45,9 +46,10 @@ fn look(
     let Some(idx) = facts.event(event) else { return };
     let Some(sent) = facts.sent.get(idx) else { return };
     let topic = facts.topic(topic);
-    let why = match is_whole {
-        true => wrong(facts, sent, at, topic, key),
-        false => Some("is not the event that was published: its payload was altered"),
+    let why = if is_whole {
+        wrong(facts, sent, at, topic, key)
+    } else {
+        Some("is not the event that was published: its payload was altered")
     };
     if let Some(why) = why {
         let place = topic.map(|topic| (topic, offset));

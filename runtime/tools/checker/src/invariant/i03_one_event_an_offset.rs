@@ -46,7 +46,8 @@ fn look(
     let Some(place) = place.filter(|place| is_log == (place.source == Source::Log)) else { return };
     let Some(other) = place.event.filter(|held| facts.event(event) != Some(*held)) else { return };
     breaks.add(at, || {
-        let (other, number) = (facts.number(other), topic.number);
+        let other = facts.number(other);
+        let number = topic.number;
         let what =
             format!("offset {offset} of topic {number} holds event {other} and event {event}");
         let event = facts.event(event);

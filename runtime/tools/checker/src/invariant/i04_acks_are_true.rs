@@ -18,7 +18,7 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         }
     }
     for (event, sent) in facts.sent.iter().enumerate() {
-        if sent.n_calls < sent.n_places && 0 < sent.n_calls {
+        if sent.n_calls < sent.n_places && sent.n_calls > 0 {
             stored_twice(facts, &mut breaks, event);
         }
     }
@@ -72,7 +72,8 @@ fn stored_twice(facts: &Facts<'_>, breaks: &mut Breaks, event: usize) {
         topic.offset_facts.iter().filter(is_of).map(|offset_facts| offset_facts.line).collect();
     let line = lines.iter().max().copied().unwrap_or_default();
     let offset = sent.place.map_or(0, |offset_facts| topic.offsets.number(offset_facts));
-    let (number, n) = (facts.number(event), lines.len());
+    let number = facts.number(event);
+    let n = lines.len();
     let offset_facts = Some((sent.topic, offset));
     let what = format!("event {number} was published once and stored {n} times");
     breaks.add(line, || (Point { event: Some(event), place: offset_facts, lines }, what));

@@ -27,7 +27,8 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
             let place = offsets.first().map(|offset| (call.topic, *offset));
             breaks.add(call.line, || (Point { event, place, lines: Vec::new() }, what));
         }
-        let (first, last) = (offsets.iter().min(), offsets.iter().max());
+        let first = offsets.iter().min();
+        let last = offsets.iter().max();
         if let (Some(first), Some(last)) = (first, last) {
             stored.push((call.publisher, call.topic, place, *first, *last, call.line));
         }

@@ -132,7 +132,8 @@ fn overlaps(facts: &Facts<'_>, breaks: &mut Breaks, handling: &Handling, longest
     let Some(other) = other else { return };
     breaks.add(handling.line, || {
         let (group, _, offset) = facts.about(handling);
-        let (event, held) = (facts.number(handling.event), facts.number(other.event));
+        let event = facts.number(handling.event);
+let held = facts.number(other.event);
         let what = format!(
             "group {group} began event {event} on node {} while node {} worked on event {held}, both of key {}",
             handling.node, other.node, handling.key

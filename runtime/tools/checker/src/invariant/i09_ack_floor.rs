@@ -119,11 +119,10 @@ impl Sweep<'_> {
             });
         }
         while *covered < topic.offset_facts.len() && topic.offsets.number(*covered) < floor {
-            let (event_facts, place) =
-                (subscription.event_facts.get(*covered), topic.offset_facts.get(*covered));
-            let over = event_facts.and_then(|event_facts| match facts.line_kinds.settled {
-                true => event_facts.settled,
-                false => event_facts.over_from(),
+            let event_facts = subscription.event_facts.get(*covered);
+            let place = topic.offset_facts.get(*covered);
+            let over = event_facts.and_then(|event_facts| {
+                if facts.line_kinds.settled { event_facts.settled } else { event_facts.over_from() }
             });
             if over.is_some_and(|over| over < at) || place.is_some_and(|p| p.event.is_none()) {
                 *covered += 1;
@@ -157,8 +156,8 @@ impl Sweep<'_> {
         let is_open =
             |(_, slot): &(usize, &crate::facts::EventFacts)| slot.done.is_none_or(|done| at < done);
         let Some((idx, slot)) = event_facts.iter().enumerate().find(is_open) else { return };
-        let (place, offset) =
-            (topic.offset_facts.get(start + idx), topic.offsets.number(start + idx));
+        let place = topic.offset_facts.get(start + idx);
+        let offset = topic.offsets.number(start + idx);
         let event = place.and_then(|place| place.event);
         self.breaks.add(at, || {
             let number = event.map_or(0, |event| facts.number(event));

@@ -124,19 +124,20 @@ fn wrong(
     let n_counted = || {
         attempt.saturating_sub(uncounted.bounds(facts.about(handling), attempt, handling.line).1)
     };
-    let is_beyond = |max: u32| max < attempt && max.saturating_add(n_crashes()) < n_counted();
+    let is_beyond = |max: u32| attempt > max && max.saturating_add(n_crashes()) < n_counted();
     if facts.attempts_max().is_some_and(is_beyond) {
         return Some("that is more than there may be");
     }
     let Some(before) = facts.chain(handling.prev).next() else {
         // A batch that is cut off also costs an attempt of events whose handler had not started.
         let first_max = if facts.run.is_some_and(|run| run.has_batches) { 2 } else { 1 };
-        return (attempt == 0 || first_max < attempt && first_max + n_hidden(published) < attempt)
+        return (attempt == 0 || attempt > first_max && first_max + n_hidden(published) < attempt)
             .then_some("the first is 1");
     };
     if before.attempt < attempt {
         let counted = facts.chain(handling.prev).filter(|earlier| earlier.attempt == attempt - 1);
-        let (mut is_known, mut has_any_failed) = (false, false);
+        let mut is_known = false;
+        let mut has_any_failed = false;
         for earlier in counted {
             is_known = true;
             // The process can crash after the handler has returned, and before the outcome is
@@ -220,8 +221,8 @@ fn dead_letter(
         n_hidden_attempts(facts, handlings().next(), published_at(facts, facts.event(*event))..at);
     let max = facts.attempts_max();
     let (n_fewest, n_most) = uncounted.bounds((*group, *topic, *offset), *attempts, at);
-    let (counted_min, counted_max) =
-        (attempts.saturating_sub(n_most), attempts.saturating_sub(n_fewest));
+    let counted_min = attempts.saturating_sub(n_most);
+    let counted_max = attempts.saturating_sub(n_fewest);
     let why = if slot.dead_letter != Some(at) {
         "it is listed twice".to_owned()
     } else if max.is_some_and(|max| max.saturating_add(n_crashes as u32 + n_hidden) < counted_min) {

@@ -38,7 +38,7 @@ fn settled_twice(facts: &Facts<'_>, breaks: &mut Breaks) {
             continue;
         };
         let subscription = facts.subscription_of.get(&(*group, *topic));
-        let Some(subscription) = subscription.filter(|_| 0 < *n_events) else { continue };
+        let Some(subscription) = subscription.filter(|_| *n_events > 0) else { continue };
         ranges.push((*subscription, *first, first.saturating_add(*n_events), at));
     }
     ranges.sort_unstable();

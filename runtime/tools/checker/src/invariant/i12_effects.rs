@@ -83,8 +83,9 @@ fn chains(facts: &Facts<'_>, breaks: &mut Breaks, subscription: &SubscriptionFac
 
 /// Where logs were read, only their events count.
 fn is_of_log(offset_facts: &OffsetFacts, was_read: bool) -> bool {
-    match was_read {
-        true => offset_facts.source == Source::Log,
-        false => offset_facts.source >= Source::Publisher,
+    if was_read {
+        offset_facts.source == Source::Log
+    } else {
+        offset_facts.source >= Source::Publisher
     }
 }

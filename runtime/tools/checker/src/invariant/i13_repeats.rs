@@ -15,9 +15,11 @@ use crate::violation::Invariant;
 
 pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     let mut breaks = Breaks::default();
-    let (mut n_repeats, mut bound) = (0, in_flight(facts));
+    let mut n_repeats = 0;
+    let mut bound = in_flight(facts);
     // The number of repeats that are retries after a failed attempt, and the number of failures.
-    let (mut n_retries, mut n_failures) = (0, 0);
+    let mut n_retries = 0;
+    let mut n_failures = 0;
     let mut last = 0;
     for handling in &facts.handlings {
         n_failures += u64::from(matches!(

@@ -35,10 +35,8 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
             HistoryEvent::Status { node, term, leads, commit, applied, last } => {
                 let stand = Stand { at, term, leads, commit, applied, last };
                 nodes.entry(node).or_default().take(&mut breaks, node, stand, is_lone);
-                let (leader, line) = match leads {
-                    true => *leaders.entry(term).or_insert((node, at)),
-                    false => continue,
-                };
+                let (leader, line) =
+                    if leads { *leaders.entry(term).or_insert((node, at)) } else { continue };
                 if leader != node {
                     breaks.add(at, || {
                         let what = format!("nodes {leader} and {node} both led in term {term}");

@@ -47,7 +47,8 @@ fn publishes(
     if after.peek().is_none() {
         return findings.not_checked(Invariant::I17, "publishing: nobody tried after the faults");
     }
-    let (mut is_any_stored, mut last) = (false, healed);
+    let mut is_any_stored = false;
+    let mut last = healed;
     for call in after {
         let is_stored = matches!(call.result, CallResult::Stored { .. });
         is_any_stored |= is_stored;
@@ -100,7 +101,7 @@ fn replicas(facts: &Facts<'_>, findings: &mut Findings<'_>, breaks: &mut Breaks,
     let at = stand.iter().map(|(_, (line, _, _))| *line).max().unwrap_or_default();
     let leaders: Vec<_> = stand.iter().filter(|(_, (_, leads, _))| *leads).collect();
     let have_all_told = facts.run.is_none_or(|run| run.n_voters as usize <= stand.len());
-    if 1 < leaders.len() || (leaders.is_empty() && have_all_told) {
+    if leaders.len() > 1 || (leaders.is_empty() && have_all_told) {
         let n = leaders.len();
         let lines = stand.iter().map(|(_, (line, _, _))| *line).collect();
         breaks.add(at, || {

@@ -14,7 +14,8 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
         doubt("the run did not end by itself: its history has no last line".to_owned());
     }
     if let Some(orphan) = facts.orphans.first() {
-        let (number, n) = (orphan.line + 1, facts.orphans.len());
+        let number = orphan.line + 1;
+        let n = facts.orphans.len();
         doubt(format!("line {number} {}; {n} lines fit to nothing", orphan.why));
     }
     let Some(run) = facts.run else {
@@ -22,12 +23,15 @@ pub(super) fn judge(facts: &Facts<'_>, findings: &mut Findings<'_>) {
     };
     let n_stored = if tally.has_only_programs() { tally.from_programs } else { tally.acknowledged };
     if n_stored < run.acknowledged_min {
-        let (n, min) = (n_stored, run.acknowledged_min);
+        let n = n_stored;
+        let min = run.acknowledged_min;
         doubt(format!("{n} events were acknowledged, and at least {min} should have been"));
     }
     if tally.faults_overlapped < run.faults_min {
-        let (n, min) = (tally.faults_overlapped, run.faults_min);
-        let (installed, activity) = (tally.faults_installed, tally.activity());
+        let n = tally.faults_overlapped;
+        let min = run.faults_min;
+        let installed = tally.faults_installed;
+        let activity = tally.activity();
         doubt(format!(
             "{n} faults of {installed} that took hold overlapped {activity}, and at least {min} should have"
         ));

@@ -83,7 +83,10 @@ impl Story {
     pub(crate) fn started(&mut self, node: u32, offset: u64, attempt: u32) {
         let event = self.log[offset as usize];
         let key = if event == 103 { 8 } else { 7 };
-        let (group, worker, topic, epoch) = (GROUP, WORKER, TOPIC, Some(1));
+        let group = GROUP;
+        let worker = WORKER;
+        let topic = TOPIC;
+        let epoch = Some(1);
         let is_whole = true;
         self.seen.push(HistoryEvent::Started {
             group,
@@ -100,12 +103,15 @@ impl Story {
     }
 
     pub(crate) fn ended(&mut self, node: u32, offset: u64, outcome: HandlerOutcome) {
-        let (group, worker, topic) = (GROUP, WORKER, TOPIC);
+        let group = GROUP;
+        let worker = WORKER;
+        let topic = TOPIC;
         self.seen.push(HistoryEvent::Ended { group, node, worker, topic, offset, outcome });
     }
 
     pub(crate) fn settled(&mut self, first: u64, n_events: u64, is_dead: bool) {
-        let (group, topic) = (GROUP, TOPIC);
+        let group = GROUP;
+        let topic = TOPIC;
         self.seen.push(HistoryEvent::Settled { group, topic, first, n_events, is_dead });
     }
 
@@ -116,7 +122,9 @@ impl Story {
     }
 
     pub(crate) fn dead_letter(&mut self, offset: u64, attempts: u32) {
-        let (group, topic, event) = (GROUP, TOPIC, self.log[offset as usize]);
+        let group = GROUP;
+        let topic = TOPIC;
+        let event = self.log[offset as usize];
         let is_fatal = false;
         self.seen.push(HistoryEvent::DeadLetter {
             group,
@@ -129,7 +137,9 @@ impl Story {
     }
 
     pub(crate) fn fault(&mut self, what: &str) {
-        let (what, node, installed) = (what.to_owned(), Some(1), Installed::Yes);
+        let what = what.to_owned();
+        let node = Some(1);
+        let installed = Installed::Yes;
         self.seen.push(HistoryEvent::Fault { what, node, installed });
     }
 
@@ -141,13 +151,20 @@ impl Story {
         let end = self.log.len() as u64;
         self.handled(1, end - 1);
         for node in 1..=3 {
-            let (group, topic, floor) = (GROUP, TOPIC, end);
+            let group = GROUP;
+            let topic = TOPIC;
+            let floor = end;
             self.seen.push(HistoryEvent::Floor { node, group, topic, floor });
-            let (leads, commit, applied, last) = (node == 1, 40, 40, 40);
+            let leads = node == 1;
+            let commit = 40;
+            let applied = 40;
+            let last = 40;
             self.seen.push(HistoryEvent::Status { node, term: 2, leads, commit, applied, last });
             self.seen.push(HistoryEvent::Digest { node, index: 40, digest: 0xfeed });
             for (offset, event) in self.log.iter().enumerate() {
-                let (offset, event, is_whole) = (offset as u64, *event, true);
+                let offset = offset as u64;
+                let event = *event;
+                let is_whole = true;
                 self.seen.push(HistoryEvent::Read { node, topic, offset, event, is_whole });
             }
             self.seen.push(HistoryEvent::ReadThrough { node, topic, start: 0, end });

@@ -77,7 +77,11 @@ fn i01_a_dead_letter_is_lost() {
     let mut listed = story.clone();
     listed.finish();
     listed = listed.before(|seen| *seen == HistoryEvent::End, {
-        let (group, topic, offset, event, attempts) = (GROUP, TOPIC, 0, 101, 3);
+        let group = GROUP;
+        let topic = TOPIC;
+        let offset = 0;
+        let event = 101;
+        let attempts = 3;
         HistoryEvent::DeadLetter { group, topic, offset, event, attempts, is_fatal: false }
     });
     listed.breaks(&[]);
@@ -214,8 +218,16 @@ fn i07_an_uncommitted_event_is_delivered() {
     story.acked(101, 7);
     story.handled(1, 0);
     story.publish(150, 9);
-    let (group, node, worker, topic, offset) = (GROUP, 1, 6, TOPIC, 1);
-    let (event, key, is_whole, attempt, epoch) = (150, 9, true, 1, Some(1));
+    let group = GROUP;
+    let node = 1;
+    let worker = 6;
+    let topic = TOPIC;
+    let offset = 1;
+    let event = 150;
+    let key = 9;
+    let is_whole = true;
+    let attempt = 1;
+    let epoch = Some(1);
     story.seen.push(HistoryEvent::Started {
         group,
         node,
@@ -285,7 +297,10 @@ fn i08_only_a_handler_that_ran_is_excused() {
 /// The ack floor passed an event whose handler was still running.
 #[test]
 fn i09_the_floor_passes_a_running_event() {
-    let (node, group, topic, floor) = (1, GROUP, TOPIC, 2);
+    let node = 1;
+    let group = GROUP;
+    let topic = TOPIC;
+    let floor = 2;
     let line = HistoryEvent::Floor { node, group, topic, floor };
     Story::healthy().before(ended(1), line).breaks(&[I9]);
 }
@@ -293,7 +308,9 @@ fn i09_the_floor_passes_a_running_event() {
 /// The ack floor decreased while the node was running.
 #[test]
 fn i09_the_floor_goes_back() {
-    let (node, group, topic) = (1, GROUP, TOPIC);
+    let node = 1;
+    let group = GROUP;
+    let topic = TOPIC;
     let floor = |floor| HistoryEvent::Floor { node, group, topic, floor };
     let story = Story::healthy().before(publish(199), floor(3));
     story.clone().before(publish(199), floor(2)).breaks(&[I9]);
@@ -340,7 +357,11 @@ fn i10_an_event_is_given_up_too_early_or_twice() {
 /// Two outcomes were accepted for one event.
 #[test]
 fn i11_an_event_is_settled_twice() {
-    let (group, topic, first, n_events, is_dead) = (GROUP, TOPIC, 1, 1, false);
+    let group = GROUP;
+    let topic = TOPIC;
+    let first = 1;
+    let n_events = 1;
+    let is_dead = false;
     let line = HistoryEvent::Settled { group, topic, first, n_events, is_dead };
     Story::healthy().before(publish(199), line).breaks(&[I11]);
 }

@@ -72,7 +72,7 @@ fn the_model_shows_enough() {
         assert_eq!((tally.missing, tally.out_of_order), (0, 0));
     }
     println!("redelivered, failed, lost, dead, unknown but stored, removed: {sum:?}");
-    assert!(sum.iter().all(|figure| 50 <= *figure), "{sum:?}");
+    assert!(sum.iter().all(|figure| *figure >= 50), "{sum:?}");
 }
 
 /// Most changes are possible in most histories; otherwise the test above would check nothing.
@@ -88,7 +88,7 @@ fn changes_can_be_made() {
     }
     for (n_made, (name, _, _)) in n_made.into_iter().zip(MUTATIONS) {
         println!("{n_made:>3} of {SEEDS}  {name}");
-        assert!(10 <= n_made, "{name} can be made in {n_made} of {SEEDS} histories");
+        assert!(n_made >= 10, "{name} can be made in {n_made} of {SEEDS} histories");
     }
 }
 
@@ -214,7 +214,8 @@ fn tell_another_offset(lines: &mut Vec<Line>, pick: usize) -> bool {
 
 fn swap_answers(lines: &mut Vec<Line>, pick: usize) -> bool {
     let is_answer = |seen: &HistoryEvent| matches!(seen, HistoryEvent::Published { .. });
-    let (one, two) = (pick_of(lines, pick, is_answer), pick_of(lines, pick + 1, is_answer));
+    let one = pick_of(lines, pick, is_answer);
+    let two = pick_of(lines, pick + 1, is_answer);
     let (Some(one), Some(two)) = (one, two) else { return false };
     let first_of = |line: &Line| match line.seen {
         HistoryEvent::Published { first, .. } => first,
@@ -397,7 +398,7 @@ fn differ(lines: &mut Vec<Line>, pick: usize) -> bool {
     };
     let is_same =
         |line: &&Line| matches!(line.seen, HistoryEvent::Digest { index, .. } if index == of_line);
-    1 < lines.iter().filter(is_same).count()
+    lines.iter().filter(is_same).count() > 1
 }
 
 fn lead_too(lines: &mut Vec<Line>, pick: usize) -> bool {
@@ -409,7 +410,7 @@ fn lead_too(lines: &mut Vec<Line>, pick: usize) -> bool {
     *leads = true;
     let of_line = *of_line;
     let leads = |line: &&Line| matches!(line.seen, HistoryEvent::Status { leads: true, term, .. } if term == of_line);
-    1 < lines.iter().filter(leads).count()
+    lines.iter().filter(leads).count() > 1
 }
 
 fn go_back(lines: &mut Vec<Line>, pick: usize) -> bool {
@@ -417,7 +418,8 @@ fn go_back(lines: &mut Vec<Line>, pick: usize) -> bool {
     let Some(at) = at else { return false };
     let mut line = lines[at].clone();
     let HistoryEvent::Status { commit, applied, .. } = &mut line.seen else { return false };
-    (*commit, *applied) = (*commit - 1, *applied - 1);
+    *commit = *commit - 1;
+    *applied = *applied - 1;
     lines.insert(at + 1, line);
     true
 }

@@ -84,7 +84,9 @@ proptest! {
 /// Extreme numbers cause no overflow, endless loop or huge allocation.
 #[test]
 fn extreme_numbers_are_survived() {
-    let (group, topic, is_dead) = (GROUP, TOPIC, false);
+    let group = GROUP;
+    let topic = TOPIC;
+    let is_dead = false;
     for far in [u64::MAX, u64::MAX - 1, 1 << 63] {
         let mut story = Story::healthy();
         let end = story.seen.len() - 1;

@@ -30,7 +30,8 @@ fn event((topic, offset): Place) -> u64 {
 }
 
 fn publish(story: &mut Story, place: Place, key: u64) {
-    let (op, topic) = (event(place), place.0);
+    let op = event(place);
+    let topic = place.0;
     let events = vec![(op, key)];
     story.seen.push(HistoryEvent::Publish { op, publisher: 1, events, topic, place: None });
 }
@@ -61,7 +62,8 @@ fn start(story: &mut Story, node: u32, place: Place, key: u64, attempt: u32, epo
 }
 
 fn end(story: &mut Story, node: u32, (topic, offset): Place, key: u64, outcome: HandlerOutcome) {
-    let (group, worker) = (GROUP, WORKER + key);
+    let group = GROUP;
+    let worker = WORKER + key;
     story.seen.push(HistoryEvent::Ended { group, node, worker, topic, offset, outcome });
 }
 
@@ -76,7 +78,9 @@ fn handled(mut story: Story, order: [Place; 2]) -> Story {
 }
 
 fn dead_letter(story: &mut Story, attempts: u32) {
-    let (group, (topic, offset), event) = (GROUP, FIRST, event(FIRST));
+    let group = GROUP;
+    let (topic, offset) = FIRST;
+    let event = event(FIRST);
     let is_fatal = false;
     story.seen.push(HistoryEvent::DeadLetter { group, topic, offset, event, attempts, is_fatal });
 }
@@ -101,7 +105,8 @@ fn i08_the_log_orders_calls_that_overlap() {
         let mut story = begin(|_| ());
         [SECOND, FIRST].into_iter().for_each(|place| publish(&mut story, place, KEY));
         for place in [FIRST, SECOND].into_iter().filter(|_| is_placed) {
-            let ((topic, first), events) = (place, vec![event(place)]);
+            let (topic, first) = place;
+            let events = vec![event(place)];
             story.seen.push(HistoryEvent::Placed { node: 1, topic, first, events });
         }
         [SECOND, FIRST].into_iter().for_each(|place| acknowledge(&mut story, place));
@@ -154,7 +159,8 @@ fn i10_only_counted_failures_use_attempts() {
         for number in 1..=n_attempts {
             attempt(&mut story, FIRST, KEY, number, Again);
         }
-        let (group, (topic, offset)) = (GROUP, FIRST);
+        let group = GROUP;
+        let (topic, offset) = FIRST;
         let uncounted = |attempt| HistoryEvent::Uncounted { group, topic, offset, attempt };
         story.seen.extend((1..=n_uncounted).map(uncounted));
         story.settled(0, 1, true);
@@ -205,7 +211,10 @@ fn i08_an_overruled_dead_letter_releases_nothing() {
 
 #[test]
 fn i10_a_crash_before_the_publish_hides_no_attempt() {
-    let mut story = begin(|run| (run.first_instance, run.attempts_max) = (Some(4), 9));
+    let mut story = begin(|run| {
+        run.first_instance = Some(4);
+        run.attempts_max = 9;
+    });
     story.seen.push(HistoryEvent::Down { node: 4, in_flight: 0 });
     store(&mut story, FIRST, KEY);
     attempt(&mut story, FIRST, KEY, 1, Again);
@@ -218,7 +227,10 @@ fn i10_a_crash_before_the_publish_hides_no_attempt() {
 #[test]
 fn i10_each_crash_of_an_instance_can_hide_one_attempt() {
     for (crashed, number, expected) in [(4, 3, [].as_slice()), (4, 4, &[I10]), (3, 3, &[I10])] {
-        let mut story = begin(|run| (run.first_instance, run.attempts_max) = (Some(4), 9));
+        let mut story = begin(|run| {
+            run.first_instance = Some(4);
+            run.attempts_max = 9;
+        });
         store(&mut story, FIRST, KEY);
         attempt(&mut story, FIRST, KEY, 1, Again);
         story.seen.push(HistoryEvent::Down { node: crashed, in_flight: 0 });

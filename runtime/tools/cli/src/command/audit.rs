@@ -24,7 +24,9 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let client = context.client()?;
-    let (mut changes, mut seen, mut before) = (Vec::new(), BTreeSet::new(), Some(u64::MAX));
+    let mut changes = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut before = Some(u64::MAX);
     while changes.len() < args.number && before.is_some() {
         let query = PageQuery { before, limit: Some(PAGE_EVENTS), ..PageQuery::default() };
         let page = match client.call(ReadEvents::request(AUDIT_TOPIC, &query)).await {

@@ -92,14 +92,16 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut source = Cluster { client: context.client()?, runtime, rate: args.rate, next_at: None };
-    let (backups, output) = (backups_in(&dir, RealDisk::open(&dir))?, &context.output);
+    let backups = backups_in(&dir, RealDisk::open(&dir))?;
+    let output = &context.output;
     let options = BackupOptions { is_full: args.full, n_kept: args.keep };
     let created = with_bar(output, |progress| create(&backups, &mut source, options, progress))
         .map_err(|error| match error {
             Failure::Backup(error) => failure(&dir, &error),
             Failure::Client(error) => error.into(),
         })?;
-    let (number, time) = (created.number, time_text(created.time_ms));
+    let number = created.number;
+    let time = time_text(created.time_ms);
     let result = json!({
         "backup": number, "time": time, "content": created.summary,
         "copied_bytes": created.copied_bytes, "removed": created.removed,
@@ -124,7 +126,8 @@ fn export(context: &Context, dir: &Path) -> Result<(), CliError> {
         .and_then(|disk| add_export(&disk, &bytes));
     let exported = added.map_err(|error| failure(&folder, &error))?;
     let time = time_text(exported.wall_ms);
-    let (n_erasures, n_credentials) = (exported.n_erasures(), exported.n_credentials());
+    let n_erasures = exported.n_erasures();
+    let n_credentials = exported.n_credentials();
     let result = json!({"time": time, "erasures": n_erasures, "credentials": n_credentials});
     context.output.one(&result, |_| {
         format!(
@@ -151,7 +154,8 @@ struct Row {
 }
 
 fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
-    let (backups, output) = (backups_in(dir, RealDisk::open_read_only(dir))?, &context.output);
+    let backups = backups_in(dir, RealDisk::open_read_only(dir))?;
+    let output = &context.output;
     let listed = if is_check {
         with_bar(output, |progress| backups.check(progress))
     } else {
@@ -204,7 +208,8 @@ fn list(context: &Context, dir: &Path, is_check: bool) -> Result<(), CliError> {
             .filter_map(|row| row.error.clone())
             .collect();
         if !errors.is_empty() {
-            let (what, help) = (errors.join("\n"), help.to_owned());
+            let what = errors.join("\n");
+            let help = help.to_owned();
             return Err(CliError::Node { exit: 1, code: "T0622", what, help });
         }
     }
@@ -288,7 +293,8 @@ impl Source for Cluster {
     }
 
     fn rows(&mut self, cluster: ClusterId, start: &[u8]) -> Result<Bytes, Failure> {
-        let (cluster, start) = (cluster.to_string(), URL_SAFE_NO_PAD.encode(start));
+        let cluster = cluster.to_string();
+        let start = URL_SAFE_NO_PAD.encode(start);
         self.get(&ExportRows::request(&ExportRowsQuery { cluster, start })).map_err(Failure::Client)
     }
 
@@ -297,7 +303,8 @@ impl Source for Cluster {
         cluster: ClusterId,
         indexes: RangeInclusive<LogIndex>,
     ) -> Result<Bytes, Failure> {
-        let (first, last) = (indexes.start().get(), indexes.end().get());
+        let first = indexes.start().get();
+        let last = indexes.end().get();
         let query = ExportEntriesQuery { cluster: cluster.to_string(), first, last };
         self.get(&ExportEntries::request(&query)).map_err(Failure::Client)
     }
@@ -308,7 +315,8 @@ impl Source for Cluster {
         topic: TopicId,
         events: Range<Offset>,
     ) -> Result<Exported, Failure> {
-        let (from, end) = (events.start.get(), events.end.get());
+        let from = events.start.get();
+        let end = events.end.get();
         let query =
             ExportEventsQuery { cluster: cluster.to_string(), topic: topic.get(), from, end };
         match self.get(&ExportEvents::request(&query)) {

@@ -30,7 +30,8 @@ pub(crate) struct Name {
 const HEADER: [&str; 8] = ["BRIDGE", "STATE", "FROM", "TO", "RATE", "LAG", "REPEATED", "REFUSED"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (client, output) = (context.client()?, &context.output);
+    let client = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls => {
             let bridges = client.call(ListBridges::request()).await?;
@@ -67,7 +68,7 @@ async fn print(client: &NodeClient, output: &Output, name: &str) -> Result<(), C
     };
     match bridge.state.as_str() {
         "paused" => output.next(&[&format!("tidings bridge resume {name}")]),
-        _ if 0 < bridge.refused => output.next(&[&refused]),
+        _ if bridge.refused > 0 => output.next(&[&refused]),
         "running" | "idle" => output.next(&["tidings bridge ls"]),
         _ => output.next(&["tidings status"]),
     }
@@ -153,7 +154,8 @@ mod tests {
         assert_eq!(shown[5..], ["12,000", "-", "0"]);
         bridge.direction = "out".to_owned();
         assert_eq!(cells(&bridge)[2..4], ["topic orders", "kafka://b1 ORDERS"]);
-        let (url, topic) = ("https://crm".to_owned(), "users, orders.*".to_owned());
+        let url = "https://crm".to_owned();
+        let topic = "users, orders.*".to_owned();
         let webhook = BridgeInfo { url, topic, remote: String::new(), ..bridge };
         assert_eq!(cells(&webhook)[2..4], ["topics users, orders.*", "https://crm"]);
     }

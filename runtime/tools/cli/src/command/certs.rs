@@ -76,11 +76,11 @@ pub(crate) fn run(context: &Context, command: Command) -> Result<(), CliError> {
                 "keep {} secret: anyone who has it can add nodes",
                 authority.join(AUTHORITY_KEY).display()
             ));
-            match renew || cluster.is_some() {
-                true => output.hint(
-                    "\"Certificates\" in docs/operations/cluster.md says how to install them",
-                ),
-                false => output.next_here(&["tidings serve --config FILE --node 1"]),
+            if renew || cluster.is_some() {
+                output
+                    .hint("\"Certificates\" in docs/operations/cluster.md says how to install them")
+            } else {
+                output.next_here(&["tidings serve --config FILE --node 1"])
             }
             Ok(())
         }
@@ -138,7 +138,8 @@ fn check_authority(
     renew: bool,
     cluster: Option<ClusterId>,
 ) -> Result<(), CliError> {
-    let (has_authority, dir) = (authority.join(AUTHORITY).exists(), authority.display());
+    let has_authority = authority.join(AUTHORITY).exists();
+    let dir = authority.display();
     let has_certificates = nodes.iter().any(|(_, dir)| dir.join(CERTIFICATE).exists());
     if cluster.is_some() && (has_authority || has_certificates) {
         let what = format!("{dir} already has an authority or certificates");
@@ -168,9 +169,10 @@ fn authority_dir(nodes: &[(NodeId, PathBuf)]) -> Result<PathBuf, CliError> {
 fn show<'a>(context: &Context, dirs: impl Iterator<Item = &'a Path>) -> Result<(), CliError> {
     let certificates = dirs.map(read).collect::<Result<Vec<_>, _>>()?;
     context.output.list(&certificates, &["NODE", "VALID", "CLUSTER", "DIRECTORY"], |found| {
-        let valid = match found.is_valid {
-            true => format!("until {}", found.valid_until),
-            false => format!("not valid now: {} to {}", found.valid_from, found.valid_until),
+        let valid = if found.is_valid {
+            format!("until {}", found.valid_until)
+        } else {
+            format!("not valid now: {} to {}", found.valid_from, found.valid_until)
         };
         vec![found.node.clone(), valid, found.cluster.clone(), found.dir.clone()]
     })
@@ -190,7 +192,8 @@ fn read(dir: &Path) -> Result<Certificate, CliError> {
         _ => None,
     });
     let validity = certificate.validity();
-    let (from, until) = (validity.not_before.timestamp(), validity.not_after.timestamp());
+    let from = validity.not_before.timestamp();
+    let until = validity.not_after.timestamp();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
     Ok(Certificate {
         node: name.ok_or_else(|| invalid("it names no node".to_owned()))?,

@@ -90,9 +90,10 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let mut n_left = args.number.unwrap_or(u64::MAX);
     let client = Mutex::new(context.client_of_service()?);
     let consumer = Consumer { context, client, identity: identity(), args };
-    let (mut last_error, mut is_stopping) = (String::new(), false);
+    let mut last_error = String::new();
+    let mut is_stopping = false;
     context.output.hint("waiting for events; press Ctrl-C to stop");
-    while 0 < n_left && !is_stopping {
+    while n_left > 0 && !is_stopping {
         let mut turn = Box::pin(consumer.handle_next(&mut last_error));
         n_left -= loop {
             tokio::select! {
@@ -117,7 +118,8 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
 
 /// This process, as operators see it among the instances.
 fn identity() -> ClientRequest {
-    let (pid, host) = (std::process::id(), std::fs::read_to_string("/proc/sys/kernel/hostname"));
+    let pid = std::process::id();
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
     ClientRequest {
         id: format!("{:016x}", RandomState::new().hash_one(pid)),
         program: "tidings consume".to_owned(),
@@ -213,7 +215,8 @@ impl Consumer<'_> {
 
     /// Repeats a report until it arrives, or until the lease must have expired.
     async fn report(&self, lease: &str, outcomes: Vec<ReportedOutcome>) -> Result<(), ClientError> {
-        let (body, began) = (ReportRequest { outcomes }, Instant::now());
+        let body = ReportRequest { outcomes };
+        let began = Instant::now();
         loop {
             match self.call(|| Report::request(lease, &body)).await {
                 Err(error) if is_temporary(&error) && began.elapsed() < self.args.lease => {
@@ -249,7 +252,7 @@ impl Consumer<'_> {
 /// Whether the same request may succeed later, for example after the restart of a node.
 fn is_temporary(error: &ClientError) -> bool {
     match error {
-        ClientError::Refused(problem) => problem.status == 429 || 500 <= problem.status,
+        ClientError::Refused(problem) => problem.status == 429 || problem.status >= 500,
         ClientError::NotUnderstood { .. } => false,
         _ => true,
     }
@@ -266,8 +269,8 @@ async fn run_command(words: &[String], input: String) -> io::Result<(ExitStatus,
     let mut stdin = child.stdin.take().expect("it is piped");
     // A command need not read its input.
     drop(spawn_blocking(move || stdin.write_all(input.as_bytes())));
-    let (stderr, (last_line, mut seen)) =
-        (child.stderr.take().expect("it is piped"), watch::channel(None));
+    let stderr = child.stderr.take().expect("it is piped");
+    let (last_line, mut seen) = watch::channel(None);
     // Not on the blocking pool, which the runtime waits for: a process that the command leaves behind can keep
     // the pipe open.
     thread::Builder::new().spawn(move || copy_errors(stderr, &last_line))?;

@@ -150,7 +150,8 @@ pub(crate) struct Rate(Option<NonZeroU32>);
 pub(crate) struct Lifetime(Option<NonZeroU64>);
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (client, output) = (context.client()?, &context.output);
+    let client = context.client()?;
+    let output = &context.output;
     match command {
         Command::Create { grants, role, publish_rate: Rate(publish_rate), expires_in } => {
             let permissions =
@@ -165,9 +166,10 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
         Command::Ls => {
             let credentials = client.call(ListCredentials::request()).await?;
             output.list(&credentials, &HEADER, cells)?;
-            output.next(&[match credentials.is_empty() {
-                true => "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC",
-                false => "tidings instance ls",
+            output.next(&[if credentials.is_empty() {
+                "tidings credential create NAME --consume GROUP=TOPIC --publish TOPIC"
+            } else {
+                "tidings instance ls"
             }]);
         }
         Command::Whoami => output.one(&client.call(ShowCaller::request()).await?, caller_text)?,

@@ -92,7 +92,8 @@ const HEADER: [&str; 7] = ["GROUP", "EVENT", "TYPE", "REASON", "ATTEMPTS", "SINC
 const MESSAGE_CHARS_SHOWN: usize = 60;
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls { name, group, filter, limit } => {
             let query =
@@ -107,7 +108,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&remedy(&dead_letter)]);
         }
         Command::Edit { group, event, payload, base64 } => {
-            let (offset, body) = (event.position().to_string(), edit_body(&payload, base64)?);
+            let offset = event.position().to_string();
+            let body = edit_body(&payload, base64)?;
             let dead_letter =
                 server.call(EditDeadLetter::request(&group, &event.topic, &offset, &body)).await?;
             output.one(&dead_letter, show)?;
@@ -118,9 +120,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 bulk::run(context, (&group, Action::Redrive), selection.body(dry_run)?, rate)
                     .await?;
             let done = RedriveInfo { redriven, dry_run, cursor: None };
-            output.one(&done, |done| match done.dry_run {
-                true => format!("{} would be redriven to {group}", done.redriven),
-                false => format!("{} redriven to {group}", done.redriven),
+            output.one(&done, |done| {
+                if done.dry_run {
+                    format!("{} would be redriven to {group}", done.redriven)
+                } else {
+                    format!("{} redriven to {group}", done.redriven)
+                }
             })?;
             output.next(&[&format!("tidings group show {group}"), "tidings dead ls"]);
         }
@@ -129,9 +134,12 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
                 bulk::run(context, (&group, Action::Discard), selection.body(dry_run)?, None)
                     .await?;
             let done = DiscardInfo { discarded, dry_run, cursor: None };
-            output.one(&done, |done| match done.dry_run {
-                true => format!("{} of {group} would be deleted", done.discarded),
-                false => format!("{} of {group} deleted", done.discarded),
+            output.one(&done, |done| {
+                if done.dry_run {
+                    format!("{} of {group} would be deleted", done.discarded)
+                } else {
+                    format!("{} of {group} deleted", done.discarded)
+                }
             })?;
             output.next(&["tidings dead ls"]);
         }
@@ -161,7 +169,8 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
         (_, true) => output.hint(&format!("and at least {more} more; {advice}")),
     }
     if let Some(dead_letter) = dead_letters.first() {
-        let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
+        let group = &dead_letter.group;
+        let event_ref = place_of(dead_letter);
         output.next(&[&format!("tidings dead show {group} {event_ref}"), &remedy(dead_letter)]);
     }
     Ok(())
@@ -169,7 +178,8 @@ fn list(output: &Output, page: &DeadLetterList) -> Result<(), CliError> {
 
 /// The command that helps. An event in a wrong topic would become a dead letter again with each redrive.
 fn remedy(dead_letter: &DeadLetterInfo) -> String {
-    let (group, event_ref) = (&dead_letter.group, place_of(dead_letter));
+    let group = &dead_letter.group;
+    let event_ref = place_of(dead_letter);
     match dead_letter.reason.as_str() {
         "wrong_topic" => format!("tidings dead discard {group} {event_ref} --dry-run"),
         _ => format!("tidings dead redrive {group} {event_ref}"),

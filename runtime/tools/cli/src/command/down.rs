@@ -16,7 +16,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (clusters, output) = (args.cluster.open_all(context)?, &context.output);
+    let clusters = args.cluster.open_all(context)?;
+    let output = &context.output;
     let mut stopped = Vec::new();
     // The first cell runs the dependencies of all cells.
     for cluster in clusters.iter().rev() {

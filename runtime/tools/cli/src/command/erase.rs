@@ -65,7 +65,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (client, output) = (&context.client()?, &context.output);
+    let client = &context.client()?;
+    let output = &context.output;
     if args.pending {
         let list = client.call(ListErasures::request(&ErasureQuery::default())).await?;
         return output.one(&list, pending_text);
@@ -135,9 +136,10 @@ fn warn_of_brokers(output: &Output, copies: &[BrokerCopyInfo]) {
 /// An invisible character would make another key, whose erasure succeeds and removes nothing.
 fn keys_in(text: &str) -> Result<Vec<String>, String> {
     let lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
-    let key = |(number, line): (u64, &str)| match line == line.trim() {
-        true => Ok(line.to_owned()),
-        false => {
+    let key = |(number, line): (u64, &str)| {
+        if line == line.trim() {
+            Ok(line.to_owned())
+        } else {
             Err(format!("line {number} begins or ends with a blank; give such a key with --key"))
         }
     };
@@ -150,7 +152,8 @@ async fn erase(
     output: &Output,
     mut request: EraseRequest,
 ) -> Result<EraseInfo, ClientError> {
-    let (mut keys, mut sum) = (std::mem::take(&mut request.keys).into_iter(), EraseInfo::default());
+    let mut keys = std::mem::take(&mut request.keys).into_iter();
+    let mut sum = EraseInfo::default();
     loop {
         let part = EraseRequest {
             keys: keys.by_ref().take(ERASURE_KEYS_MAX).collect(),
@@ -194,7 +197,8 @@ async fn erase_part(
     output: &Output,
     mut request: EraseRequest,
 ) -> Result<EraseInfo, ClientError> {
-    let (mut bar, mut retries) = (None, Retries::default());
+    let mut bar = None;
+    let mut retries = Retries::default();
     let result = loop {
         match retries.call(client, || Erase::request(&request)).await {
             Ok(EraseInfo { cursor: cursor @ Some(_), searched, .. }) => {
@@ -259,7 +263,7 @@ impl Retries {
                 ClientError::NotUnderstood { .. } => false,
                 _ => self.has_reached_node,
             };
-            if !is_temporary || RETRY_FOR < self.spent {
+            if !is_temporary || self.spent > RETRY_FOR {
                 return Err(error);
             }
             sleep(POLL_INTERVAL).await;
@@ -314,9 +318,12 @@ fn pending_text(list: &ErasureList) -> String {
 }
 
 fn waiting_for(erasure: &PendingErasureInfo, list: &ErasureList) -> String {
-    let describe = |node: &String| match list.nodes_down.contains(node) {
-        true => format!("{node} (down; start it, or remove it)"),
-        false => node.clone(),
+    let describe = |node: &String| {
+        if list.nodes_down.contains(node) {
+            format!("{node} (down; start it, or remove it)")
+        } else {
+            node.clone()
+        }
     };
     erasure.waiting_for.iter().map(describe).collect::<Vec<_>>().join(", ")
 }

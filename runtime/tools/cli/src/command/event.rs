@@ -37,13 +37,17 @@ struct Found {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     if let Some(key) = args.key {
         let query = ChainQuery { key: Some(key.clone()), ..ChainQuery::default() };
         let chain = server.call(ShowChain::request(&query)).await?;
-        output.one(&chain, |chain| match chain.events.is_empty() && chain.gaps.is_empty() {
-            true => format!("no retained event has the key {}", printable(&key)),
-            false => event_tree::chain(chain, None),
+        output.one(&chain, |chain| {
+            if chain.events.is_empty() && chain.gaps.is_empty() {
+                format!("no retained event has the key {}", printable(&key))
+            } else {
+                event_tree::chain(chain, None)
+            }
         })?;
         suggest(output, &chain, None);
         return Ok(());
@@ -81,7 +85,9 @@ async fn find(server: &NodeClient, id: &str, only: Option<String>) -> Result<Fou
         match server.call(ShowEventAt::request(&topic, &offset.to_string(), &query)).await {
             Err(ClientError::Refused(problem)) if problem.status == 404 => {}
             history => {
-                let (history, topic, offset) = (history?, Some(topic), Some(offset));
+                let history = history?;
+                let topic = Some(topic);
+                let offset = Some(offset);
                 let query = ChainQuery { topic, offset, ..ChainQuery::default() };
                 return Ok(Found {
                     history,
@@ -126,7 +132,7 @@ fn show(Found { history, chain }: &Found) -> String {
         text.push_str(&format!("\n({})", history.note));
     }
     let has_timers = chain.events.iter().any(|event| !event.pending_timers.is_empty());
-    if 1 < chain.events.len() || has_timers || !chain.gaps.is_empty() {
+    if chain.events.len() > 1 || has_timers || !chain.gaps.is_empty() {
         let shown = (history.topic.as_str(), history.event.id.as_str());
         text.push_str(&format!("\n\n{}", event_tree::chain(chain, Some(shown))));
     }

@@ -93,7 +93,7 @@ fn group_line(group: &GroupDeliveryInfo) -> String {
         (Some(error), _) => format!(": {}", printable(error)),
         (None, Some(last)) => {
             let duration = Duration::from_micros(last.duration_us);
-            let attempt = (1 < last.attempt).then(|| format!(" at attempt {}", last.attempt));
+            let attempt = (last.attempt > 1).then(|| format!(" at attempt {}", last.attempt));
             format!(" by {} in {duration:.1?}{}", last.node, attempt.unwrap_or_default())
         }
         (None, None) => String::new(),
@@ -103,7 +103,8 @@ fn group_line(group: &GroupDeliveryInfo) -> String {
 
 /// A line, and below it these branches.
 fn tree(line: String, branches: Vec<Vec<String>>) -> Vec<String> {
-    let (mut lines, n_branches) = (vec![line], branches.len());
+    let mut lines = vec![line];
+    let n_branches = branches.len();
     for (number, branch) in (1..).zip(branches) {
         let (first, further) =
             if number < n_branches { ("├─ ", "│  ") } else { ("└─ ", "   ") };
@@ -157,7 +158,8 @@ mod tests {
     #[test]
     fn emitted_events_stand_below_their_group() {
         let attempt = |outcome, message: Value| json!([{"at": "", "attempt": 2, "node": "i7", "worker": 0, "duration_us": 1_500, "outcome": outcome, "message": message}]);
-        let (done, dead) = (attempt("done", json!(null)), attempt("dead", json!("no\nluck")));
+        let done = attempt("done", json!(null));
+        let dead = attempt("dead", json!("no\nluck"));
         let cause = |group| json!({"index": 0, "group": group, "after_ms": 10});
         let events = [
             event(

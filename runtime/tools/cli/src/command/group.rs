@@ -99,7 +99,8 @@ const RETRYING_HEADER: [&str; 4] = ["EVENT", "ATTEMPTS", "NEXT-ATTEMPT", "MESSAG
 const SUBSCRIPTION_HEADER: [&str; 5] = ["TOPIC", "ACK-FLOOR", "END", "LAG", "RETRYING"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (client, output) = (context.client()?, &context.output);
+    let client = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls => {
             let groups = client.call(ListGroups::request()).await?;

@@ -56,7 +56,7 @@ fn describe_reset(group: &str, reset: &ResetInfo) -> String {
     for ResetTopicInfo { topic, delivers, missing } in &reset.topics {
         let events = count_noun(*delivers, "event");
         text.push_str(&format!("\n{topic}: {events} {will} be delivered, and can emit again"));
-        if 0 < *missing {
+        if *missing > 0 {
             let events = count_noun(*missing, "event");
             text.push_str(&format!(
                 "; retention, compaction or erasure has removed {events}, which the state {will} lack"

@@ -32,8 +32,8 @@ pub(crate) async fn run(client: &NodeClient, output: &Output, args: Args) -> Res
     output.one(&group, |group| {
         let state =
             group.keyed_state.as_ref().map(|it| format!("state up to {}, and ", state_limit(it)));
-        let (state, dead_letters) =
-            (state.unwrap_or_default(), show_size(group.dead_letter_bytes_max));
+        let state = state.unwrap_or_default();
+        let dead_letters = show_size(group.dead_letter_bytes_max);
         format!("group {} keeps {state}dead letters up to {dead_letters}", group.name)
     })?;
     output.next(&[&format!("tidings group show {}", group.name)]);

@@ -25,9 +25,10 @@ pub(crate) fn details(group: &GroupInfo) -> Vec<String> {
             .extend(has_instances.then(|| place.version.clone().unwrap_or_else(|| "-".to_owned())));
         cells
     });
-    let header: &[_] = match has_instances {
-        true => &["PROCESS", "STATE", "MEMBER", "WORKERS", "BUSY", "VERSION"],
-        false => &["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"],
+    let header: &[_] = if has_instances {
+        &["PROCESS", "STATE", "MEMBER", "WORKERS", "BUSY", "VERSION"]
+    } else {
+        &["NODE", "STATE", "MEMBER", "WORKERS", "BUSY"]
     };
     paragraphs.extend(filled(header, nodes));
     let types = group.types.iter().map(|EventTypeInfo { topic, kind, handled_by, ignored_by }| {
@@ -84,7 +85,7 @@ fn keyed_state(state: &KeyedStateInfo) -> String {
 
 fn backlog(backlog: &BacklogInfo) -> Vec<String> {
     let mut lines = Vec::new();
-    if 0 < backlog.events + backlog.unread {
+    if backlog.events + backlog.unread > 0 {
         lines.push(format!(
             "pending: {} in delivery (limit: {}), and {} more in the log   memory: {} of {} KiB",
             count_noun(backlog.events, "event"),
@@ -95,7 +96,8 @@ fn backlog(backlog: &BacklogInfo) -> Vec<String> {
         ));
     }
     lines.extend(backlog.circuit_breakers.iter().map(|breaker| {
-        let (kind, error) = (printable(&breaker.kind), printable(&breaker.last_error));
+        let kind = printable(&breaker.kind);
+        let error = printable(&breaker.last_error);
         format!("circuit breaker of {kind} is open since {}: {error}", breaker.since)
     }));
     let reasons = backlog.reasons.iter();
@@ -120,5 +122,5 @@ fn backlog(backlog: &BacklogInfo) -> Vec<String> {
 }
 
 fn filled(header: &[&str], rows: impl ExactSizeIterator<Item = Vec<String>>) -> Option<String> {
-    (0 < rows.len()).then(|| table(header, rows))
+    (rows.len() > 0).then(|| table(header, rows))
 }

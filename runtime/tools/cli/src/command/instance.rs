@@ -28,8 +28,8 @@ const HEADER: [&str; 9] = [
 const ERROR_CHARS_MAX: usize = 60;
 
 pub(crate) async fn run(context: &Context, Command::Ls: Command) -> Result<(), CliError> {
-    let (instances, output) =
-        (context.client()?.call(ListInstances::request()).await?, &context.output);
+    let instances = context.client()?.call(ListInstances::request()).await?;
+    let output = &context.output;
     output.list(&instances, &HEADER, |instance| cells(instance, usize::MAX))?;
     if instances.is_empty() {
         output.hint(

@@ -86,7 +86,8 @@ async fn revive_nodes(
     cluster: &Cluster,
     nodes: Vec<ClusterNode>,
 ) -> Result<Vec<Done>, CliError> {
-    let (mut rows, mut started) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut started = Vec::new();
     for node in nodes {
         let daemon = node.daemon();
         if let Some(pid) = daemon.signal(Signal::CONT)? {
@@ -121,7 +122,8 @@ async fn revive_instances(
         let done = if daemon.signal(Signal::CONT)?.is_some() { "resumed" } else { "started" };
         actions.push((daemon, done));
     }
-    let (project, output) = (&project_of(cluster)?, &context.output);
+    let project = &project_of(cluster)?;
+    let output = &context.output;
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };
     deployment.revive(instances).await?;
     Ok(actions.iter().map(|(daemon, done)| Done::new(daemon, daemon.process(), done)).collect())
@@ -134,7 +136,8 @@ fn show(context: &Context, cluster: &Cluster, rows: &[Done]) -> Result<(), CliEr
         vec![row.name.to_string(), pid, row.done.to_owned()]
     })?;
     if rows.iter().any(|row| matches!(row.name, ProcessName::Node(_))) {
-        let (n_running, n_nodes) = (n_running(cluster), n_members(cluster) as u64);
+        let n_running = n_running(cluster);
+        let n_nodes = n_members(cluster) as u64;
         let effect = if is_majority(cluster, n_running) {
             "a majority, so publishing and delivery continue"
         } else {

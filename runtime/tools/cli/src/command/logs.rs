@@ -29,7 +29,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
-    let (cluster, output) = (args.cluster.open(context)?, &context.output);
+    let cluster = args.cluster.open(context)?;
+    let output = &context.output;
     let daemons = find(&cluster, &args.names)?;
     let mut logs = Vec::new();
     for daemon in &daemons {

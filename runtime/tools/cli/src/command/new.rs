@@ -84,8 +84,8 @@ pub(crate) fn run(context: &Context, Args { name, lang }: Args) -> Result<(), Cl
         Language::Typescript => TYPESCRIPT,
     };
     let packed = find_packed(&template);
-    let (mut library, mut test) =
-        (template.library_in_project.to_owned(), template.test.to_owned());
+    let mut library = template.library_in_project.to_owned();
+    let mut test = template.test.to_owned();
     if packed.is_none() {
         let checkout = find_checkout(&template)?;
         library = checkout.join(template.library_in_checkout).display().to_string();

@@ -77,7 +77,7 @@ pub(crate) fn explain(context: &Context, dir: &Path, summary: &Summary) {
     output.hint(
         "restart every instance; it needs an empty data directory, and a credential that `tidings credential ls` still shows",
     );
-    if 0 < summary.broadcast_groups {
+    if summary.broadcast_groups > 0 {
         let groups = count_noun(summary.broadcast_groups, "group");
         output.hint(&format!(
             "broadcast services read their topics again; their positions were left out ({groups})"

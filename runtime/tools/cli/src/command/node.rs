@@ -150,7 +150,8 @@ async fn add(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
     let node = cluster.add_node(status.next_node.parse().ok())?;
     let settings = cluster.settings_for_new_node()?;
     cluster.prepare(&node, &settings)?;
-    let (id, dir) = (node.id, node.dir.display().to_string());
+    let id = node.id;
+    let dir = node.dir.display().to_string();
     context.output.one(&json!({ "node": id.to_string(), "dir": dir }), |_| {
         format!("{id} is prepared in {dir}")
     })?;

@@ -25,7 +25,9 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
             find(first, name)?;
         }
     }
-    let (names, mut lines, mut next) = (&args.names, Vec::new(), None);
+    let names = &args.names;
+    let mut lines = Vec::new();
+    let mut next = None;
     for cluster in &clusters {
         let mut reports = reports(cluster).await?;
         reports.retain(|it| names.is_empty() || names.iter().any(|name| it.name.matches(name)));

@@ -85,7 +85,8 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
     let published =
         client.call(Publish::request(&args.topic, &PublishQuery::default(), &event)).await?;
     let ms = began.elapsed().as_secs_f64() * 1e3;
-    let (topic, id) = (&published.topic, published.id.as_deref().unwrap_or_default());
+    let topic = &published.topic;
+    let id = published.id.as_deref().unwrap_or_default();
     let EventResult { partition, offset, deliver_at, is_duplicate } = &published.result;
     let (text, next) = match (offset, deliver_at) {
         (Some(offset), _) => {
@@ -100,7 +101,8 @@ async fn publish_one(context: &Context, client: &NodeClient, args: Args) -> Resu
             (format!("{stored}, to be published to {topic} at {time}  id {id}"), next)
         }
         (None, None) => {
-            let (server, reason) = (client.url().to_owned(), "it has no offset".to_owned());
+            let server = client.url().to_owned();
+            let reason = "it has no offset".to_owned();
             return Err(ClientError::NotUnderstood { server, reason }.into());
         }
     };
@@ -148,9 +150,12 @@ async fn publish_file(
     let (reader, n_bytes) = open(file)?;
     let bar = progress::bytes(&context.output, n_bytes);
     let mut chunks = Chunks::new(reader, file);
-    let (mut last_line_stored, mut warnings) = (0, BTreeSet::new());
+    let mut last_line_stored = 0;
+    let mut warnings = BTreeSet::new();
     let began = Instant::now();
-    let (mut n_events, mut duplicates, mut first_offset) = (0, 0, None);
+    let mut n_events = 0;
+    let mut duplicates = 0;
+    let mut first_offset = None;
     loop {
         // An invalid line is found before its request is sent.
         let chunk = chunks.next().map_err(|cause| partly(last_line_stored, &[], cause))?;
@@ -169,7 +174,8 @@ async fn publish_file(
         bar.inc(n_bytes as u64);
     }
     bar.finish_and_clear();
-    let (topic, wall_s) = (topic.to_owned(), began.elapsed().as_secs_f64());
+    let topic = topic.to_owned();
+    let wall_s = began.elapsed().as_secs_f64();
     let lines = chunks.n_lines;
     let done = FilePublished { topic, lines, events: n_events, duplicates, first_offset, wall_s };
     context.output.one(&done, |done| {

@@ -107,7 +107,7 @@ fn describe(survivor: &Survivor, ends: &BTreeMap<String, u64>) -> String {
     lines.extend(
         survivor.halt_reason.iter().map(|why| format!("It has halted, or was removed: {why}")),
     );
-    if 0 < *n_uncommitted {
+    if *n_uncommitted > 0 {
         lines.push(format!(
             "Entries that it does not know as committed: {}. They are kept; their publishers may have got an error.",
             count(*n_uncommitted)

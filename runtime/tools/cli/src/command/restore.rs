@@ -43,7 +43,8 @@ pub(crate) fn run(
         new_directory::create(context, (&dir, &data), |new, progress| {
             restore(&backups, number, &others, new, progress)
         })?;
-    let (time, shown) = (time_text(time_ms), data.display());
+    let time = time_text(time_ms);
+    let shown = data.display();
     let result = json!({
         "backup": number, "time": time, "content": summary, "cluster": cluster.to_string(), "data_dir": shown.to_string(),
         "retracted": retracted::to_json(&retracted),

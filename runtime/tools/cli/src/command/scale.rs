@@ -46,7 +46,8 @@ pub(crate) struct RestartArgs {
 }
 
 pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliError> {
-    let (cluster, output) = (&args.cluster.open(context)?, &context.output);
+    let cluster = &args.cluster.open(context)?;
+    let output = &context.output;
     let project = &project_of(cluster)?;
     let mut counts = Vec::new();
     for (name, n_instances) in args.counts {
@@ -63,13 +64,13 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
     instances.retain(|it| counts.iter().any(|(service, _)| service.name == it.name.service));
     show_instances(output, cluster, &instances).await?;
     for (service, n_instances) in counts {
-        let (name, n_declared) = (&service.name, service.n_instances);
+        let name = &service.name;
+        let n_declared = service.n_instances;
         let has = format!("{name} has {}", count_noun(n_instances.into(), "instance"));
-        output.hint(&match n_instances == n_declared {
-            true => has,
-            false => {
-                format!("{has}; the next `up` returns to {n_declared}, as the project file says")
-            }
+        output.hint(&if n_instances == n_declared {
+            has
+        } else {
+            format!("{has}; the next `up` returns to {n_declared}, as the project file says")
         });
     }
     suggest(output, cluster);
@@ -77,7 +78,8 @@ pub(crate) async fn scale(context: &Context, args: ScaleArgs) -> Result<(), CliE
 }
 
 pub(crate) async fn restart(context: &Context, args: RestartArgs) -> Result<(), CliError> {
-    let (cluster, output) = (&args.cluster.open(context)?, &context.output);
+    let cluster = &args.cluster.open(context)?;
+    let output = &context.output;
     let project = &project_of(cluster)?;
     let instances = find_instances(cluster, &args.names)?;
     let deployment = Deployment { cluster, project, on_step: &|step| tell_step(output, step) };

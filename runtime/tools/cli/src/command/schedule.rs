@@ -57,7 +57,8 @@ pub(crate) enum Command {
 const HEADER: [&str; 6] = ["NAME", "CRON", "ZONE", "STATE", "NEXT", "LAST"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls => {
             let schedules = server.call(ListSchedules::request()).await?;

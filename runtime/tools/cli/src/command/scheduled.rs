@@ -34,7 +34,8 @@ pub(crate) enum Command {
 const HEADER: [&str; 5] = ["DELIVER AT", "TOPIC", "TYPE", "KEY", "ID"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls { topic, limit } => {
             let query = ScheduledQuery { topic, limit: Some(limit) };

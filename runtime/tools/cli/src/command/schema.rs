@@ -71,7 +71,8 @@ struct Row<'a> {
 const HEADER: [&str; 6] = ["TOPIC", "TYPE", "KEY", "CHECKED BY", "SCHEMAS", "CONSUMERS"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls { topic } => {
             let topics: Vec<TopicTypesInfo> = match topic {
@@ -124,7 +125,8 @@ async fn put(
     file: &Path,
     group: Option<&str>,
 ) -> Result<(), CliError> {
-    let (schema, output) = (read_json(file)?, &context.output);
+    let schema = read_json(file)?;
+    let output = &context.output;
     for (keyword, given) in [("x-topic", &of.topic), ("x-type", &of.event_type)] {
         if let Some(own) = schema.get(keyword).filter(|own| *own != given) {
             let reason = format!("its {keyword} is {own}, but the command says {given}");

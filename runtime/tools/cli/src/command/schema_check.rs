@@ -228,7 +228,8 @@ impl Subject<'_> {
             Compatibility::Breaking(reason) => ("breaking", Some(reason)),
         };
         let affected = if reason.is_some() { affected.to_vec() } else { Vec::new() };
-        let (topic, event_type) = (self.topic.to_owned(), self.info.event_type.clone());
+        let topic = self.topic.to_owned();
+        let event_type = self.info.event_type.clone();
         self.findings.push(Finding { topic, event_type, check, result, reason, affected });
     }
 }
@@ -239,7 +240,8 @@ fn report(context: &Context, findings: &[Finding]) -> Result<(), CliError> {
         vec![it.event_type.clone(), it.result.to_owned(), it.check.clone(), reason]
     })?;
     let n_of = |result| findings.iter().filter(|it| it.result == result).count();
-    let (n_breaking, n_unknown) = (n_of("breaking"), n_of("unknown"));
+    let n_breaking = n_of("breaking");
+    let n_unknown = n_of("unknown");
     if findings.is_empty() {
         context
             .output
@@ -287,7 +289,8 @@ async fn newest_events(
         if limit == 0 || before <= start {
             break;
         }
-        let (kind, limit) = (Some(event_type.to_owned()), Some(limit));
+        let kind = Some(event_type.to_owned());
+        let limit = Some(limit);
         let query = PageQuery { kind, before: Some(before), limit, ..PageQuery::default() };
         let page = server.call(ReadEvents::request(topic, &query)).await?;
         before = page.searched_to.unwrap_or(start);

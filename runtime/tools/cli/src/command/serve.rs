@@ -46,7 +46,8 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     process::start_logging(&loaded, "info")?;
     process::run(async {
         let config = with_port_for_instances(loaded);
-        let (node, data_dir) = (config.node_name(), config.node.data_dir.display().to_string());
+        let node = config.node_name();
+        let data_dir = config.node.data_dir.display().to_string();
         let mut signal = ShutdownSignal::listen(config.node.drain_timeout)?;
         let began = Instant::now();
         let with_bridges = Node::with(config).bridges().map_err(process::not_started)?;
@@ -61,7 +62,8 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
             running.stop().await;
             return Ok(());
         }
-        let (url, ready_ms) = (process::url(&running), began.elapsed().as_millis() as u64);
+        let url = process::url(&running);
+        let ready_ms = began.elapsed().as_millis() as u64;
         let output = &context.output_of_node(&running);
         output.hint(&format!(
             "tidings {}   node {node}   data: {data_dir}\n  events   {url}{}     metrics  \

@@ -28,7 +28,8 @@ pub(crate) enum Command {
 }
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     let group = match command {
         Command::Tree { group } => group,
         Command::Restart { group } => return restart(context, &group).await,
@@ -70,7 +71,7 @@ fn of_service(service: &ServiceInfo) -> String {
     let mut lines = vec![format!("{group}   {state} on {node}   {strategy}   {restarts}")];
     lines.extend(service.reason.iter().map(|reason| format!("│  {reason}")));
     let mut children: Vec<_> = service.children.iter().map(of_child).collect();
-    if 0 < service.omitted {
+    if service.omitted > 0 {
         let omitted = count_noun(
             service.omitted.into(),
             if children.is_empty() { "worker" } else { "more worker" },

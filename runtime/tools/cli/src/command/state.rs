@@ -79,7 +79,8 @@ const PAGE_ITEMS_MAX: usize = 1_000;
 const EXCERPT_CHARS: usize = 80;
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (client, output) = (context.client()?, &context.output);
+    let client = context.client()?;
+    let output = &context.output;
     match command {
         Command::Get { key, after } => {
             let after = after.map(|event| event.to_string());
@@ -133,9 +134,11 @@ fn read_state(argument: String) -> Result<Box<RawValue>, CliError> {
 
 /// Asks for pages until it has `limit` items or the list ends.
 async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(), CliError> {
-    let (group, noun) = (&args.group, if args.timers { "timers" } else { "keys" });
+    let group = &args.group;
+    let noun = if args.timers { "timers" } else { "keys" };
     let prefix = args.prefix.clone().unwrap_or_default();
-    let (mut keys, mut timers) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut timers = Vec::new();
     let mut cursor = Some(args.cursor.clone().unwrap_or_default());
     while let (Some(from), n_left @ 1..) =
         (&cursor, (args.limit as usize).saturating_sub(keys.len() + timers.len()))
@@ -152,9 +155,10 @@ async fn list(client: &NodeClient, output: &Output, args: &ListArgs) -> Result<(
             page.cursor
         };
     }
-    match args.timers {
-        true => output.list(&timers, &TIMER_HEADER, timer_cells)?,
-        false => output.list(&keys, &KEY_HEADER, key_cells)?,
+    if args.timers {
+        output.list(&timers, &TIMER_HEADER, timer_cells)?
+    } else {
+        output.list(&keys, &KEY_HEADER, key_cells)?
     }
     if let Some(cursor) = cursor {
         output.hint(&format!("the list goes on: raise --limit, or add --cursor {cursor}"));

@@ -126,7 +126,7 @@ fn show(status: &StatusInfo) -> String {
         lines.push(format!("  admits   instances on {address}"));
     }
     let has_problem = |group: &str| {
-        status.problems.iter().any(|it| 1 < it.severity && it.group.as_deref() == Some(group))
+        status.problems.iter().any(|it| it.severity > 1 && it.group.as_deref() == Some(group))
     };
     for check in &status.checks {
         let mark = match check.ok {
@@ -152,7 +152,8 @@ fn show(status: &StatusInfo) -> String {
 fn cell_line(cell: &CellInfo) -> String {
     let CellInfo { number, n_cells, partitions, n_partitions, lag, unsent } = cell;
     let partitions = partitions.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
-    let (lag, unsent) = (lag.map_or_else(|| "unknown".to_owned(), count), count(*unsent));
+    let lag = lag.map_or_else(|| "unknown".to_owned(), count);
+    let unsent = count(*unsent);
     format!(
         "  cell {number}/{n_cells} partitions {partitions} of {n_partitions}   lag at the broker {lag}   unsent {unsent}"
     )

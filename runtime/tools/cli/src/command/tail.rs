@@ -157,7 +157,8 @@ async fn next_page(
     let cluster = reader.cluster.clone();
     let query = PageQuery { cluster, ..PageQuery::forwards(reader.next, PAGE_EVENTS) };
     let page = client.call(ReadEvents::request(&reader.topic, &query)).await?;
-    (reader.next, reader.cluster) = (page.next.unwrap_or(reader.next), page.cluster);
+    reader.next = page.next.unwrap_or(reader.next);
+    reader.cluster = page.cluster;
     Ok(page.events)
 }
 

@@ -58,7 +58,8 @@ pub(crate) enum Command {
 const HEADER: [&str; 8] = ["TOPIC", "EVENTS", "START", "END", "SIZE", "ON DISK", "KEPT", "GROUPS"];
 
 pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliError> {
-    let (server, output) = (context.client()?, &context.output);
+    let server = context.client()?;
+    let output = &context.output;
     match command {
         Command::Ls => {
             let topics = server.call(ListTopics::request()).await?;
@@ -87,8 +88,8 @@ pub(crate) async fn run(context: &Context, command: Command) -> Result<(), CliEr
             output.next(&[&format!("tidings publish {name} '{{}}' --type example.v1")]);
         }
         Command::Set { topic, age, bytes, overrun, compact, dry_run } => {
-            let (query, body) =
-                (DryRunQuery { dry_run }, TopicSettings { age, bytes, overrun, compact });
+            let query = DryRunQuery { dry_run };
+            let body = TopicSettings { age, bytes, overrun, compact };
             let change = server.call(ChangeTopic::request(&topic, &query, &body)).await?;
             output.one(&change, |change| change_text(change, dry_run))?;
             output.next(&[&format!("tidings topic show {}", change.topic.name)]);
@@ -159,9 +160,10 @@ fn change_text(
         ),
     };
     let kept = kept_text(&topic.retention);
-    let later = match topic.retention.compact {
-        true => ", and later every settled event whose key has a newer one",
-        false => "",
+    let later = if topic.retention.compact {
+        ", and later every settled event whose key has a newer one"
+    } else {
+        ""
     };
     format!(
         "topic {} {keeps} events: {kept}, overrun {}; that {deletes} {deleted} now{later}",

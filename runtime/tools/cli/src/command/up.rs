@@ -82,7 +82,7 @@ pub(crate) async fn run(context: &Context, args: Args) -> Result<(), CliError> {
         find_project(&args, first_cell.as_ref().map_or(args.cluster.dir.as_path(), Cluster::dir))?;
     if let Some(project) = &project {
         run_hook(output, project.build.as_ref()).await?;
-        for program in project.programs().filter(|program| 0 < program.n_instances) {
+        for program in project.programs().filter(|program| program.n_instances > 0) {
             program.check_program()?;
         }
     }
@@ -273,7 +273,8 @@ fn find_project(args: &Args, dir: &Path) -> Result<Option<Project>, CliError> {
 }
 
 async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError> {
-    let (output, reports) = (&context.output, reports(cluster).await?);
+    let output = &context.output;
+    let reports = reports(cluster).await?;
     show(output, &reports)?;
     let addresses = cluster.instances_addresses().join(",");
     output.hint(&format!("services connect with TIDINGS_CONNECT={addresses}"));
@@ -298,7 +299,9 @@ async fn summarize(context: &Context, cluster: &Cluster) -> Result<(), CliError>
 }
 
 async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), CliError> {
-    let (output, cells, mut lines) = (&context.output, flags.open_all(context)?, Vec::new());
+    let output = &context.output;
+    let cells = flags.open_all(context)?;
+    let mut lines = Vec::new();
     for (number, cell) in (context.cell.unwrap_or(1)..).zip(&cells) {
         lines.extend(in_cell(cell, reports(cell).await?));
         let addresses = cell.instances_addresses().join(",");
@@ -307,9 +310,10 @@ async fn summarize_cells(context: &Context, flags: &ClusterFlags) -> Result<(), 
     show_by_cell(output, &lines)?;
     let first = cells.first().expect("a cell was started");
     // Client commands have no --dir.
-    let status = match flags.dir == Path::new(DEFAULT_DIR) {
-        true => first.command("tidings status"),
-        false => format!("tidings status --server {}", first.servers()),
+    let status = if flags.dir == Path::new(DEFAULT_DIR) {
+        first.command("tidings status")
+    } else {
+        format!("tidings status --server {}", first.servers())
     };
     let [ps, down] = ["tidings ps", "tidings down"].map(|it| command_for(&flags.dir, it));
     output.next_here(&[&status, &first.command("tidings kill n1"), &ps, &down]);
@@ -322,7 +326,8 @@ fn open_or_create(
     args: &Args,
     n_declared: Option<u16>,
 ) -> Result<Cluster, CliError> {
-    let (dir, n_wanted) = (&args.cluster.dir, args.nodes.or(n_declared));
+    let dir = &args.cluster.dir;
+    let n_wanted = args.nodes.or(n_declared);
     let Some(mut cluster) = Cluster::open(dir)? else {
         return create(output, args, n_wanted.unwrap_or(NODES_DEFAULT));
     };
@@ -356,7 +361,8 @@ fn open_or_create(
 /// A new cluster. If there is data of a lone node, that node is the first, and the other nodes join
 /// it.
 fn create(output: &Output, args: &Args, n_nodes: u16) -> Result<Cluster, CliError> {
-    let (dir, port) = (&args.cluster.dir, args.port.unwrap_or(HTTP_PORT_DEFAULT));
+    let dir = &args.cluster.dir;
+    let port = args.port.unwrap_or(HTTP_PORT_DEFAULT);
     let ports = ports::choose(port, n_nodes)?;
     let Some(lone) = LoneNode::find(dir)? else {
         return Ok(Cluster::create(dir, &ports, None)?);
@@ -382,7 +388,8 @@ fn check_disk_space(
     }
     let stat = rustix::fs::statvfs(&flags.dir)
         .map_err(|error| CliError::File { path: flags.dir.clone(), reason: error.to_string() })?;
-    let (free, needed) = (stat.f_bavail.saturating_mul(stat.f_frsize), n_new * DISK_FREE_BYTES_MIN);
+    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let needed = n_new * DISK_FREE_BYTES_MIN;
     let text = format!(
         "disk space for {}: {} MiB needed, {} MiB free",
         count_noun(n_new, "new node"),

@@ -45,7 +45,8 @@ struct Measured {
 
 pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     process::run(async {
-        let (handlers, size) = (Handlers::COUNTER, args.size as usize);
+        let handlers = Handlers::COUNTER;
+        let size = args.size as usize;
         let bench_node = node::BenchNode::start(context, args.node, Some(&handlers)).await?;
         let keys = (0..args.events).map(|number| number % args.keys);
         let measured = measure(&bench_node.running.publisher(), keys, size).await;
@@ -53,8 +54,8 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         bench_node.stop().await?;
         let Measured { publishes, requests, wall } = measured?;
         let mut result = requests.result("ask", wall, &setup);
-        (result.ack_p50_us, result.ack_p99_us) =
-            (Some(publishes.us(0.5)), Some(publishes.us(0.99)));
+        result.ack_p50_us = Some(publishes.us(0.5));
+        result.ack_p99_us = Some(publishes.us(0.99));
         result.p50_in_publishes = Some(requests.us(0.5) / publishes.us(0.5));
         give(&context.output, &result, "requests")?;
         context.output.next_here(&["tidings bench disk", "tidings bench latency"]);
@@ -71,7 +72,8 @@ async fn measure(
     let payload = vec![0; size];
     let unread =
         RawEvent { event_type: "bench.unread.v1", payload: &payload, ..RawEvent::default() };
-    let (mut measured, mut counts) = (Measured::default(), BTreeMap::new());
+    let mut measured = Measured::default();
+    let mut counts = BTreeMap::new();
     for key in keys {
         let began = Instant::now();
         publisher.publish_raw("bench-unread", &unread).await.map_err(refused)?;

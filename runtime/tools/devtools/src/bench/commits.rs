@@ -48,7 +48,8 @@ impl Commits {
     ) -> Result<(), CliError> {
         let n_wanted = (offsets.end - offsets.start) * self.subscriptions.len() as u64;
         let began = Instant::now();
-        let (mut n_before, mut since) = (0, began);
+        let mut n_before = 0;
+        let mut since = began;
         loop {
             let all = self.progress().await?;
             let n_committed = all.iter().map(|progress| n_settled(progress, &offsets)).sum();
@@ -57,7 +58,8 @@ impl Commits {
                 return Ok(());
             }
             if n_before < n_committed {
-                (n_before, since) = (n_committed, Instant::now());
+                n_before = n_committed;
+                since = Instant::now();
             } else if STALL_MAX + handler_time < since.elapsed() {
                 return Err(failed(format!(
                     "{n_committed} of {n_wanted} events were committed, and none in the last {} s",

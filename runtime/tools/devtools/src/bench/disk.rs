@@ -48,7 +48,8 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
     let bar = progress::bar(&context.output, args.wall.as_millis() as u64, "ms");
 
     let body = vec![0x5a; size];
-    let (mut times, mut position) = (Times::new(), 0);
+    let mut times = Times::new();
+    let mut position = 0;
     let began = Instant::now();
     for n_writes in 0_u64.. {
         let elapsed = began.elapsed();

@@ -56,14 +56,17 @@ pub(crate) fn run(context: &Context, args: Args) -> Result<(), CliError> {
         bar.finish_and_clear();
         let setup = bench_node.setup(load.size as usize, handlers.groups);
         let tally = bench_node.stop().await;
-        let ((n_events, wall), tally) = (measured?, tally?);
-        let (n_handled, n_wanted) = (tally.ages.n_events(), n_events * n_groups);
+        let (n_events, wall) = measured?;
+        let tally = tally?;
+        let n_handled = tally.ages.n_events();
+        let n_wanted = n_events * n_groups;
         if n_handled < n_wanted {
             return Err(failed(format!("{n_wanted} events are settled, but {n_handled} handled")));
         }
         let ideal = handlers.is_slow().then(|| {
             let n_hottest = load.keys().n_of_hottest(n_events);
-            let (nominal, measured) = (handlers.handler_time, tally.mean_handler_time());
+            let nominal = handlers.handler_time;
+            let measured = tally.mean_handler_time();
             Ideal::new(Work { n_events, n_hottest, n_workers, nominal, measured }, wall)
         });
         let mut result = tally.ages.result("e2e", wall, &setup).of_events(n_events);

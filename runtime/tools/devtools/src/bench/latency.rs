@@ -96,7 +96,8 @@ impl Steady {
         let mut late = Times::new();
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (began, mut n_sent) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut n_sent = 0;
         while n_sent < self.n_events() {
             tick.tick().await;
             let n_due = (began.elapsed().as_secs_f64() * self.rate as f64) as u64;

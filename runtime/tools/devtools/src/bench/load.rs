@@ -117,7 +117,8 @@ pub(super) async fn publish(
     publisher: Publisher,
     bar: &ProgressBar,
 ) -> Result<(Times, Duration), CliError> {
-    let (n_taken, n_stored) = (AtomicU64::new(0), AtomicU64::new(0));
+    let n_taken = AtomicU64::new(0);
+    let n_stored = AtomicU64::new(0);
     let began = Instant::now();
     let keys = args.keys();
     let shared = Arc::new(Shared { args: args.clone(), keys, publisher, began, n_taken, n_stored });
@@ -131,7 +132,8 @@ pub(super) async fn publish(
             }
         }
     }
-    let (mut times, mut look) = (Times::new(), tokio::time::interval(POLL_INTERVAL));
+    let mut times = Times::new();
+    let mut look = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
             ended = tasks.join_next() => match ended {

@@ -58,7 +58,8 @@ impl BenchNode {
     ) -> Result<Self, CliError> {
         let loaded = load(context.node_options(&NodeFlags::default()).never_instance())?;
         process::start_logging(&loaded, LOG_LEVEL)?;
-        let (dir, n_nodes) = (Dir::new(args.data), args.nodes);
+        let dir = Dir::new(args.data);
+        let n_nodes = args.nodes;
         let mut config: Config = loaded.config;
         config.node.data_dir = dir.path().to_owned();
         config.http.port = 0;
@@ -68,13 +69,15 @@ impl BenchNode {
         if n_nodes > 1 {
             for node in temporary::cluster(dir.path(), n_nodes, 0)? {
                 if node.id == config.node.id {
-                    (config.cluster, config.node.data_dir) = (node.cluster, node.data);
+                    config.cluster = node.cluster;
+                    config.node.data_dir = node.data;
                 } else {
                     others.push((start_other(&node, of_others)?, node.data));
                 }
             }
         }
-        let (mut node, tally) = (Node::with(config), SharedTally::default());
+        let mut node = Node::with(config);
+        let tally = SharedTally::default();
         if let Some(handlers) = handlers {
             node = add_services(node, handlers, &tally);
         }

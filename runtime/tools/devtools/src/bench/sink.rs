@@ -98,7 +98,7 @@ impl Handlers {
 
 fn parse_handler_time(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
-    if HANDLER_TIME_MAX < time {
+    if time > HANDLER_TIME_MAX {
         return Err(format!("{text} exceeds {}", show_duration(HANDLER_TIME_MAX)));
     }
     Ok(time)
@@ -165,7 +165,7 @@ impl Sink {
         let age = sample.age();
         let handler_time = sleep(self.handlers.handler_time).await;
         self.ages.push(age);
-        if self.handlers.is_slow() || AGES_BUFFERED_MAX <= self.ages.len() {
+        if self.handlers.is_slow() || self.ages.len() >= AGES_BUFFERED_MAX {
             self.record(handler_time);
         }
         Ok(())
@@ -209,7 +209,8 @@ pub(super) fn handlers() -> &'static Handlers {
 
 /// Decides the handlers of this process, and returns the constructor of their workers.
 pub(super) fn constructor(handlers: &Handlers, tally: &SharedTally) -> impl Fn() -> Sink + use<> {
-    let (handlers, tally) = (*HANDLERS.get_or_init(|| *handlers), tally.clone());
+    let handlers = *HANDLERS.get_or_init(|| *handlers);
+    let tally = tally.clone();
     move || Sink { handlers, tally: tally.clone(), ages: Vec::new() }
 }
 

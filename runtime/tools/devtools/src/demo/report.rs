@@ -61,7 +61,8 @@ struct Mail {
 
 impl DemoCounts {
     pub(crate) async fn look(place: &Place) -> Result<Self, CliError> {
-        let (mut analytics, mut dead_letters) = (u64::MAX, 0);
+        let mut analytics = u64::MAX;
+        let mut dead_letters = 0;
         for client in &place.clients {
             // Each node counts all sign-ups.
             let Signups { total } =

@@ -85,7 +85,7 @@ impl Traffic {
         let mut unknown = std::mem::take(&mut *self.shared.unknown());
         let n_unknown = unknown.len() as u64;
         let mut next = 0;
-        if 0 < n_unknown {
+        if n_unknown > 0 {
             let topic = client.call(ShowTopic::request("users")).await?;
             // A topic at a broker cannot be searched from here.
             if topic.broker.is_some() {
@@ -116,7 +116,8 @@ impl Shared {
 }
 
 async fn send(client: NodeClient, rate: u64, shared: Arc<Shared>) {
-    let (began, mut n_sent) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut n_sent = 0;
     let mut requests = JoinSet::new();
     while !shared.is_over.load(Ordering::Relaxed) {
         let n_due = (began.elapsed().as_secs_f64() * rate as f64) as u64;

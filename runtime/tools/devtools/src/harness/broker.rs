@@ -34,15 +34,19 @@ pub const FAILING_GROUP: &str = "verify-flaky";
 
 /// Waits until no handler starts any more, or until no handler has finished an event for `timeout`.
 pub(super) async fn wait_until_quiet(journal: &Journal, timeout: Duration) {
-    let (mut started_at, mut n_started) = (Instant::now(), journal.n_started());
-    let (mut finished_at, mut n_finished) = (Instant::now(), journal.n_finished());
+    let mut started_at = Instant::now();
+    let mut n_started = journal.n_started();
+    let mut finished_at = Instant::now();
+    let mut n_finished = journal.n_finished();
     while started_at.elapsed() < QUIET && finished_at.elapsed() < timeout {
         sleep(POLL_INTERVAL).await;
         if n_started != journal.n_started() {
-            (started_at, n_started) = (Instant::now(), journal.n_started());
+            started_at = Instant::now();
+            n_started = journal.n_started();
         }
         if n_finished != journal.n_finished() {
-            (finished_at, n_finished) = (Instant::now(), journal.n_finished());
+            finished_at = Instant::now();
+            n_finished = journal.n_finished();
         }
     }
 }
@@ -55,9 +59,11 @@ pub(super) async fn read_dead_letters(
 ) -> Result<(), NoAnswer> {
     let _process = command.start()?;
     let mut client = Connection::local(port);
-    let (began, mut since, mut n_copied) = (Instant::now(), Instant::now(), 0);
+    let began = Instant::now();
+    let mut since = Instant::now();
+    let mut n_copied = 0;
     while since.elapsed() < COPIED {
-        if COPY_TIMEOUT < began.elapsed() {
+        if began.elapsed() > COPY_TIMEOUT {
             return Err("the bridge that copies them does not end".into());
         }
         sleep(POLL_INTERVAL).await;
@@ -66,11 +72,13 @@ pub(super) async fn read_dead_letters(
         let is_connected = bridge.as_ref().is_some_and(|it| it.state == "running");
         let n_now = bridge.map_or(0, |bridge| bridge.copied);
         if n_now != n_copied || !is_connected {
-            (since, n_copied) = (Instant::now(), n_now);
+            since = Instant::now();
+            n_copied = n_now;
         }
     }
     let Some(group) = journal.names().group(FAILING_GROUP) else { return Ok(()) };
-    let (mut next, mut listed) = (0, BTreeSet::new());
+    let mut next = 0;
+    let mut listed = BTreeSet::new();
     while next < n_copied {
         let query = PageQuery::forwards(next, PAGE_EVENTS);
         let page = client.call(ReadEvents::request(DEAD_LETTERS, &query)).await?;

@@ -76,7 +76,7 @@ impl HandlerScript {
             0 if attempt == 1 => ScriptedOutcome::Panic,
             1..=12 if attempt <= n_failing => ScriptedOutcome::Again,
             13 | 14 if attempt <= n_failing => ScriptedOutcome::Wait,
-            15 if LONG_WAITS_FROM <= event && attempt <= ATTEMPTS_MAX + 1 => ScriptedOutcome::Wait,
+            15 if event >= LONG_WAITS_FROM && attempt <= ATTEMPTS_MAX + 1 => ScriptedOutcome::Wait,
             _ => ScriptedOutcome::Done,
         }
     }
@@ -104,7 +104,10 @@ mod tests {
     #[test]
     fn all_fates_come_and_dead_letters_are_few() {
         let script = HandlerScript::new(8_123, 250, Duration::ZERO);
-        let (mut n_failed, mut n_panics, mut n_fatal, mut n_exhausted) = (0, 0, 0, 0);
+        let mut n_failed = 0;
+        let mut n_panics = 0;
+        let mut n_fatal = 0;
+        let mut n_exhausted = 0;
         let mut n_waits = 0;
         for event in 0..10_000 {
             for attempt in 1..=ATTEMPTS_MAX {

@@ -50,7 +50,8 @@ impl Inspector {
         journal: Journal,
         recorder: Recorder,
     ) -> Self {
-        let (client, floors) = (Connection::local(0), BTreeMap::new());
+        let client = Connection::local(0);
+        let floors = BTreeMap::new();
         Self { node, client, journal, recorder, workload, floors }
     }
 
@@ -127,19 +128,22 @@ impl Inspector {
         timeout: Duration,
         show: impl Fn(u64),
     ) -> Result<Vec<GroupInfo>, NoAnswer> {
-        let (mut progress_at, mut n_before, mut n_finished) = (Instant::now(), u64::MAX, 0);
+        let mut progress_at = Instant::now();
+        let mut n_before = u64::MAX;
+        let mut n_finished = 0;
         let mut backlog = Backlog::default();
         loop {
             let mut groups = self.groups().await?;
             if backlog.has_shrunk(&groups) {
                 progress_at = Instant::now();
             }
-            groups.retain(|group| 0 < group.lag);
+            groups.retain(|group| group.lag > 0);
             let n_unsettled = groups.iter().map(|group| group.lag).sum();
             show(n_unsettled);
             // The lag alone does not show the progress of handlers that emit events.
             if n_unsettled < n_before || n_finished < self.journal.n_finished() {
-                (n_before, n_finished) = (n_unsettled, self.journal.n_finished());
+                n_before = n_unsettled;
+                n_finished = self.journal.n_finished();
                 progress_at = Instant::now();
             }
             let keeps_up = |group: &GroupInfo| {
@@ -163,7 +167,8 @@ impl Inspector {
         });
         for (number, name) in (1..).zip(self.journal.names().topics) {
             let topic = self.call(ShowTopic::request(&name)).await?;
-            let (start, end) = (topic.start, topic.end);
+            let start = topic.start;
+            let end = topic.end;
             let mut next = start;
             while next < end {
                 let query = PageQuery::forwards(next, PAGE_EVENTS);
@@ -177,7 +182,8 @@ impl Inspector {
             self.journal.with_program_events(|events| {
                 events.read_through(number, start, topic.retention.compact)
             });
-            let (node, topic) = (self.node, number);
+            let node = self.node;
+            let topic = number;
             self.recorder.record(HistoryEvent::ReadThrough { node, topic, start, end });
         }
         Ok(())
@@ -190,7 +196,9 @@ impl Inspector {
             let places: BTreeSet<_> =
                 listed.iter().map(|it| (&it.topic, it.event.offset)).collect();
             if places.len() as u64 != group.dead_letters {
-                let (name, n_dead, n_listed) = (group.name, group.dead_letters, places.len());
+                let name = group.name;
+                let n_dead = group.dead_letters;
+                let n_listed = places.len();
                 return Err(format!("{name} lists {n_listed} of {n_dead} dead letters").into());
             }
             for dead_letter in &listed {
@@ -252,7 +260,8 @@ impl Inspector {
     }
 
     fn tell_read(&self, topic: u32, info: &EventInfo) {
-        let (node, offset) = (self.node, info.offset);
+        let node = self.node;
+        let offset = info.offset;
         match self.workload.recognise(info) {
             Some((event, is_whole)) => {
                 self.recorder.record(HistoryEvent::Read { node, topic, offset, event, is_whole });

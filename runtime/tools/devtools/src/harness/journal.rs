@@ -171,7 +171,8 @@ impl Journal {
 
     /// Starts a thread that reads the journals of all processes of this node.
     pub(super) fn listen(&self, node: u32, socket: &Path) -> io::Result<()> {
-        let (listener, journal) = (UnixListener::bind(socket)?, self.clone());
+        let listener = UnixListener::bind(socket)?;
+        let journal = self.clone();
         let read = move || {
             while let Ok((stream, _)) = listener.accept() {
                 let process = journal.lock(|inner| {
@@ -192,7 +193,8 @@ impl Journal {
     }
 
     fn read(&self, node: u32, process: u64, stream: UnixStream) {
-        let (mut stream, mut line) = (BufReader::new(stream), String::new());
+        let mut stream = BufReader::new(stream);
+        let mut line = String::new();
         // A line without an end was cut off by a crash.
         while stream.read_line(&mut line).is_ok() && line.ends_with('\n') {
             self.lock(|inner| match parse(&line) {
@@ -261,7 +263,8 @@ impl Journal {
 
     pub(super) fn add_webhook(&self, name: &str) {
         self.update_group(&format!("bridge.{name}"), |summary| {
-            (summary.is_webhook, summary.is_unobserved) = (true, true);
+            summary.is_webhook = true;
+            summary.is_unobserved = true;
         });
     }
 
@@ -288,7 +291,8 @@ impl Journal {
         let incarnation = self.lock(|inner| {
             inner.recorder.record(HistoryEvent::Up { node });
             let of_node = inner.node(node);
-            (of_node.incarnation, of_node.is_running) = (of_node.incarnation + 1, true);
+            of_node.incarnation = of_node.incarnation + 1;
+            of_node.is_running = true;
             of_node.n_started = 0;
             of_node.incarnation
         });
@@ -325,7 +329,7 @@ impl Journal {
 
     /// Whether a process of this node still has its journal open.
     pub(super) fn is_connected(&self, node: u32) -> bool {
-        self.lock(|inner| 0 < inner.node(node).n_connected)
+        self.lock(|inner| inner.node(node).n_connected > 0)
     }
 
     /// The process of this node has ended: waits for the rest of its journal.
@@ -467,7 +471,8 @@ impl Inner {
             names.get(number as usize - 1).expect("names are numbered from 1").clone()
         };
         let finished = events.finish(|(group, topic), kind| {
-            let (group, topic) = (name(&self.names.groups, group), name(&self.names.topics, topic));
+            let group = name(&self.names.groups, group);
+            let topic = name(&self.names.topics, topic);
             // A node passes over cancelled timers, and no client gets a type for which it has no handler.
             TopicName::new(topic.as_str()).is_ok_and(|topic| topic.is_internal())
                 || self.client_services.contains(&group)
@@ -520,9 +525,10 @@ impl Inner {
         is_subscribed: bool,
     ) {
         let is_new = self.node(node).has_new_version;
-        let (workload, has_program_events) =
-            (Arc::clone(&self.workload), self.program_events.is_some());
-        let (service, n_succeeded) = (self.service(group), u64::from(*step == HandlerStep::Done));
+        let workload = Arc::clone(&self.workload);
+        let has_program_events = self.program_events.is_some();
+        let service = self.service(group);
+        let n_succeeded = u64::from(*step == HandlerStep::Done);
         service.n_succeeded += n_succeeded;
         if is_new {
             let version = service.new_version.get_or_insert_default();
@@ -568,7 +574,9 @@ impl Inner {
                 self.n_handlers += u64::from(origin == Origin::Run);
                 self.node(node).n_started += 1;
                 self.in_flight.start(node, (group, topic), offset);
-                let (attempt, epoch, is_whole) = (*attempt, Some(*fence), true);
+                let attempt = *attempt;
+                let epoch = Some(*fence);
+                let is_whole = true;
                 let seen = HistoryEvent::Started {
                     group,
                     node,
@@ -637,12 +645,14 @@ mod tests {
     #[test]
     fn a_journal_is_read_to_its_last_whole_line() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, socket) = (dir.path().join("history.jsonl"), dir.path().join("n2.sock"));
+        let path = dir.path().join("history.jsonl");
+        let socket = dir.path().join("n2.sock");
         let (recorder, writing) = Recorder::begin(&path).unwrap();
         let streams = vec![Stream::of_own(100, 10, 200)];
         let workload = Workload { seed: 1, wall: Duration::from_secs(1), streams };
         let journal = Journal::new(2, 2, Arc::new(workload), recorder);
-        let (group, topic) = ("mail".to_owned(), "verify".to_owned());
+        let group = "mail".to_owned();
+        let topic = "verify".to_owned();
         journal.set_subscriptions(vec![FirstSubscription { group, topic, floor: 0 }]);
         journal.listen(2, &socket).unwrap();
         journal.started(2);

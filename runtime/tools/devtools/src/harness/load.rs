@@ -59,11 +59,14 @@ impl Load {
         addresses: watch::Receiver<Vec<Address>>,
         run: impl Fn(u32, LoadClient) -> F,
     ) -> Self {
-        let (next, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+        let next = AtomicU64::new(0);
+        let is_over = AtomicBool::new(false);
         let shared = Shared { rate, wall, addresses, began: Instant::now(), next, is_over };
-        let (shared, mut clients) = (Arc::new(shared), JoinSet::new());
+        let shared = Arc::new(shared);
+        let mut clients = JoinSet::new();
         for number in 0..n_clients {
-            let (client, node) = (Connection::local(0), number as usize);
+            let client = Connection::local(0);
+            let node = number as usize;
             let client = LoadClient { client, node, nodes: None, shared: Arc::clone(&shared) };
             clients.spawn(run(number, client));
         }

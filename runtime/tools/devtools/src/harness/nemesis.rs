@@ -165,7 +165,9 @@ impl Nemesis {
         recorder: Recorder,
         loses_data: bool,
     ) -> io::Result<Self> {
-        let (n_nodes, n_started, mut nodes) = (n_nodes.into(), n_first.into(), Vec::new());
+        let n_nodes = n_nodes.into();
+        let n_started = n_first.into();
+        let mut nodes = Vec::new();
         for (node, setup) in (1..).zip(processes) {
             journal.listen(node, &setup.journal)?;
             nodes.push(Node {
@@ -223,9 +225,12 @@ impl Nemesis {
     }
 
     async fn wait_until_ready(&mut self, node: u32) -> Result<(), NodeFailure> {
-        let (client, deadline) = (self.client(), Instant::now() + READY_TIMEOUT);
+        let client = self.client();
+        let deadline = Instant::now() + READY_TIMEOUT;
         let Node { setup, process, started_at, .. } = self.node(node);
-        let (name, port, checks) = (setup.name.clone(), setup.port, setup.checks.clone());
+        let name = setup.name.clone();
+        let port = setup.port;
+        let checks = setup.checks.clone();
         let process =
             Started { pid: process.as_ref().expect("it was started").id(), at: *started_at };
         while let Some(check) = first_failure(&checks, process, &client).await {
@@ -370,13 +375,15 @@ impl Nemesis {
                 self.kill(node, "kill")?;
                 self.spawn(node)?;
                 sleep(after).await;
-                let (what, down) = ("kill during the start", Duration::ZERO);
+                let what = "kill during the start";
+                let down = Duration::ZERO;
                 let returned = self.kill_and_restart(&[node], down, what, acks).await?;
                 ("SIGKILL twice, once at startup", returned)
             }
             Fault::KillSuspended { lasts } => {
                 self.suspend(node, lasts).await?;
-                let (what, down) = ("kill in a pause", Duration::ZERO);
+                let what = "kill in a pause";
+                let down = Duration::ZERO;
                 ("SIGSTOP, then SIGKILL", self.kill_and_restart(&[node], down, what, acks).await?)
             }
         };
@@ -385,10 +392,11 @@ impl Nemesis {
 
     /// Kills all processes, or all nodes of one cell.
     async fn kill_all(&mut self, acks: &watch::Receiver<Acks>) -> Result<String, NodeFailure> {
-        if 1 < self.n_cells {
+        if self.n_cells > 1 {
             return self.kill_cell(acks).await;
         }
-        let (all, down) = (self.running(), Duration::ZERO);
+        let all = self.running();
+        let down = Duration::ZERO;
         let returned = self.kill_and_restart(&all, down, "kill of all", acks).await?;
         Ok(format!("{:<36}  {returned}", "SIGKILL to all processes"))
     }
@@ -396,11 +404,12 @@ impl Nemesis {
     /// The process that a fault is for. If there is no leader now, any node takes its place. `None`
     /// if the fault is for an instance, and no instance runs.
     async fn find(&mut self, victim: Victim) -> Option<u32> {
-        let (members, instances) = (self.members_of(self.cell), self.instances());
+        let members = self.members_of(self.cell);
+        let instances = self.instances();
         match victim {
             Victim::Turn(number) => return nth(&self.running(), number),
             Victim::Instance(number) => return nth(&instances, number),
-            Victim::Any(number) if u64::MAX / 2 < number && !instances.is_empty() => {
+            Victim::Any(number) if number > u64::MAX / 2 && !instances.is_empty() => {
                 return nth(&instances, number);
             }
             Victim::Any(number) | Victim::Node(number) => return nth(&members, number),
@@ -472,7 +481,8 @@ impl Nemesis {
     /// Waits until a process that got SIGTERM has exited without an error.
     async fn wait_for_exit(&mut self, node: u32) -> Result<(), NodeFailure> {
         let Some(mut process) = self.node(node).process.take() else { return Ok(()) };
-        let (name, deadline) = (self.name(node), Instant::now() + TERMINATE_TIMEOUT);
+        let name = self.name(node);
+        let deadline = Instant::now() + TERMINATE_TIMEOUT;
         let Some(status) = process.wait(TERMINATE_TIMEOUT).await? else {
             return Err(NodeFailure::NotStopped(name));
         };
@@ -532,7 +542,8 @@ impl Nemesis {
         what: &str,
         acks: &watch::Receiver<Acks>,
     ) -> Result<String, NodeFailure> {
-        let (began, killed_us) = (Instant::now(), now_us());
+        let began = Instant::now();
+        let killed_us = now_us();
         for &node in nodes {
             self.kill(node, what)?;
         }

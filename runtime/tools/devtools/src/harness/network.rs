@@ -67,7 +67,8 @@ impl Proxies {
 
 impl Network {
     pub(super) fn start(Proxies(proxies): Proxies) -> io::Result<Self> {
-        let (disturbances, mut tasks) = (watch::Sender::default(), JoinSet::new());
+        let disturbances = watch::Sender::default();
+        let mut tasks = JoinSet::new();
         for Proxy { listener, dialled, target } in proxies {
             let listener = TcpListener::from_std(listener)?;
             tasks.spawn(accept(listener, dialled, target, disturbances.subscribe()));
@@ -115,7 +116,8 @@ async fn connect(
     let mut target = TcpStream::connect(target).await?;
     dialler.set_nodelay(true)?;
     target.set_nodelay(true)?;
-    let ((from_dialler, to_dialler), (from_target, to_target)) = (dialler.split(), target.split());
+    let (from_dialler, to_dialler) = dialler.split();
+    let (from_target, to_target) = target.split();
     let forth = pass_on(from_dialler, to_target, (from, to), disturbances.clone());
     let back = pass_on(from_target, to_dialler, (to, from), disturbances);
     let (forth, back) = tokio::join!(forth, back);
@@ -206,6 +208,6 @@ mod tests {
         let began = Instant::now();
         first.write_u8(7).await.unwrap();
         assert_eq!(second.read_u8().await.unwrap(), 7);
-        assert!(MOMENT <= began.elapsed());
+        assert!(began.elapsed() >= MOMENT);
     }
 }

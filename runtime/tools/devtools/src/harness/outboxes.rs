@@ -31,8 +31,10 @@ pub(super) async fn drain(
     let Some(longest_pause) = outboxes.values().map(|it| it.poll_interval).max() else {
         return Ok(Vec::new());
     };
-    let (mut busy_at, mut progress_at) = (Instant::now(), Instant::now());
-    let (mut positions_before, mut n_left_min) = (Vec::new(), u64::MAX);
+    let mut busy_at = Instant::now();
+    let mut progress_at = Instant::now();
+    let mut positions_before = Vec::new();
+    let mut n_left_min = u64::MAX;
     loop {
         sleep(POLL_INTERVAL).await;
         let (relays, n_left) = match look(outboxes, inspector).await {
@@ -41,11 +43,13 @@ pub(super) async fn drain(
             Err(_) => continue,
         };
         let positions: Vec<_> = relays.iter().map(|it| it.remote_position.clone()).collect();
-        if 0 < n_left || !relays.iter().all(is_empty) || positions != positions_before {
-            (busy_at, positions_before) = (Instant::now(), positions);
+        if n_left > 0 || !relays.iter().all(is_empty) || positions != positions_before {
+            busy_at = Instant::now();
+            positions_before = positions;
         }
         if n_left < n_left_min {
-            (progress_at, n_left_min) = (Instant::now(), n_left);
+            progress_at = Instant::now();
+            n_left_min = n_left;
         }
         if QUIET_MIN + longest_pause < busy_at.elapsed() || timeout < progress_at.elapsed() {
             return Ok(relays.iter().filter_map(failure).collect());
@@ -87,7 +91,7 @@ fn failure(relay: &BridgeInfo) -> Option<ProgramFailure> {
             help: format!("check [outbox.{name}] and `setup` in the project file"),
         });
     }
-    (0 < *refused).then(|| ProgramFailure {
+    (*refused > 0).then(|| ProgramFailure {
         what: format!("the relay has refused {refused} of the rows in the outbox {name}"),
         help: format!(
             "the topic bridge.{name}.refused has the reasons, which a --check command can read"

@@ -336,8 +336,13 @@ mod tests {
                 step,
             });
             let event = events.number(topic, offset, id);
-            let (node, worker, outcome) = (1, group.into(), HandlerOutcome::Done);
-            let (key, is_whole, attempt, epoch) = (0, true, 1, None);
+            let node = 1;
+            let worker = group.into();
+            let outcome = HandlerOutcome::Done;
+            let key = 0;
+            let is_whole = true;
+            let attempt = 1;
+            let epoch = None;
             let started = HistoryEvent::Started {
                 group,
                 node,

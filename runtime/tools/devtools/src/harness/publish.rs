@@ -60,7 +60,8 @@ pub(super) fn start(
     // If a user's load is the only load, `acks` is dropped, and no fault waits for an acknowledgement.
     let n_publishers = if workload.rate() == 0 { 0 } else { n_publishers };
     let run = |number, client| {
-        let (workload, names) = (Arc::clone(workload), names.clone());
+        let workload = Arc::clone(workload);
+        let names = names.clone();
         publish(number, client, (workload, names, batch_every), recorder.clone(), acks.clone())
     };
     (Load::start(n_publishers, workload.rate(), workload.wall, addresses, run), seen)
@@ -83,11 +84,13 @@ async fn publish(
         // The number of the first event also identifies the call.
         let Some(op) = client.next(n_events).await else { return };
         let Some(stream) = workload.streams.get(workload.place(op).0) else { return };
-        let (kind, mut body, mut events) =
-            (Value::from(stream.kind.as_str()), String::new(), Vec::new());
+        let kind = Value::from(stream.kind.as_str());
+        let mut body = String::new();
+        let mut events = Vec::new();
         for number in op..op + n_events {
             let PlannedEvent { key, key_text, data, .. } = workload.event(number);
-            let (id, key_text) = (id_of(number), Value::from(key_text));
+            let id = id_of(number);
+            let key_text = Value::from(key_text);
             body += &format!(
                 "{{\"id\":\"{id}\",\"type\":{kind},\"key\":{key_text},\"data\":{data}}}\n"
             );
@@ -96,7 +99,7 @@ async fn publish(
         let topic = names.topic(&stream.topic).unwrap_or_default();
         recorder.record(HistoryEvent::Publish { op, publisher, events, topic, place: None });
         let sent_us = now_us();
-        match client.client.publish(&stream.topic, 1 < n_events, body).await {
+        match client.client.publish(&stream.topic, n_events > 1, body).await {
             PublishOutcome::Stored { first } => {
                 recorder.record(HistoryEvent::Published { op, first });
                 acks.send_modify(|acks| acks.add(sent_us, n_events));

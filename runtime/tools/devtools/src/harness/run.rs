@@ -199,7 +199,8 @@ async fn all(
     if dead_letters.is_none() {
         inspectors().for_each(|inspector| drop(watches.spawn(inspector.watch())));
     }
-    let (names, has_batches) = (journal.names(), dead_letters.is_none());
+    let names = journal.names();
+    let has_batches = dead_letters.is_none();
     let load = publish::start(&workload, &names, &recorder, journal.addresses(), has_batches);
     let own_load = plan.load.map(|it| it.start_load(nemesis.address_variables()));
     let survived = under_load(load, &workload, &planned, &mut nemesis, screen).await;
@@ -301,7 +302,7 @@ async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<()
     for GroupInfo { service, subscriptions, .. } in groups {
         while journal.summary().groups.get(service).is_none_or(|it| it.handlers.is_empty()) {
             let is_silent_client =
-                journal.is_of_client(service) && JOURNAL_TIMEOUT < began.elapsed();
+                journal.is_of_client(service) && began.elapsed() > JOURNAL_TIMEOUT;
             if is_silent_client || journal.is_of_webhook(service) {
                 journal.update_group(service, |summary| {
                     summary.is_unobserved = true;
@@ -310,7 +311,7 @@ async fn wait_for_handlers(journal: &Journal, groups: &[GroupInfo]) -> Result<()
                         .map(|it| (it.topic.clone(), ANY_TYPE.to_owned()))
                         .collect();
                 });
-            } else if AGREE_TIMEOUT < began.elapsed() {
+            } else if began.elapsed() > AGREE_TIMEOUT {
                 return Err(
                     "the program does not name its handlers; build it with this version".into()
                 );
@@ -435,7 +436,8 @@ fn note_stuck(journal: &Journal, group: GroupInfo) {
     let GroupInfo { name, lag, state, reason, last_error, .. } = group;
     let words: Vec<_> = [Some(state), reason, last_error].into_iter().flatten().collect();
     journal.update_group(&name, |summary| {
-        (summary.n_unsettled, summary.last_state) = (lag, Some(words.join("; ")));
+        summary.n_unsettled = lag;
+        summary.last_state = Some(words.join("; "));
     });
 }
 

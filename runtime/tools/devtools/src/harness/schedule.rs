@@ -182,8 +182,8 @@ pub fn plan(seed: u64, wall: Duration, faults: Faults) -> Vec<ScheduledFault> {
     }
     for at in moments(&mut rng, wall, suspension_interval) {
         if !faults.suspension.is_zero() {
-            let (fault, victim) =
-                (Fault::Suspend { lasts: faults.suspension }, victim(&mut rng, role));
+            let fault = Fault::Suspend { lasts: faults.suspension };
+            let victim = victim(&mut rng, role);
             planned.push(ScheduledFault { at, fault, victim });
             continue;
         }
@@ -281,7 +281,8 @@ fn of_database(
     interval: Duration,
     fault: fn(u64, Duration) -> Fault,
 ) -> Vec<ScheduledFault> {
-    let (lasts, victim) = (DATABASE_FAULT_MAX.min(interval / 2), Victim::Any(0));
+    let lasts = DATABASE_FAULT_MAX.min(interval / 2);
+    let victim = Victim::Any(0);
     let moments = moments(rng, wall.saturating_sub(lasts), interval).into_iter();
     moments.map(|at| ScheduledFault { at, fault: fault(rng.next_u64(), lasts), victim }).collect()
 }
@@ -307,7 +308,8 @@ fn changes(rng: &mut SplitMix, wall: Duration, faults: Faults) -> Vec<ScheduledF
         planned.push(ScheduledFault { at, fault: Fault::Replace, victim: victim(rng, role) });
     }
     for _ in 0..faults.n_joining {
-        let (at, victim) = (wall / 4, Victim::Any(0));
+        let at = wall / 4;
+        let victim = Victim::Any(0);
         planned.push(ScheduledFault { at, fault: Fault::Join, victim });
     }
     for at in moments(rng, wall, faults.scale_interval) {
@@ -413,7 +415,8 @@ mod tests {
     /// For many seeds, all requested kinds of faults occur, within the load and in order.
     #[test]
     fn schedules_hold_what_was_asked_for() {
-        let (mut n_kills_in_suspension, down) = (0, Duration::ZERO);
+        let mut n_kills_in_suspension = 0;
+        let down = Duration::ZERO;
         for seed in 0..200 {
             let planned = plan(seed, 120 * SECOND, MANY);
             assert!(planned.is_sorted_by_key(|planned| planned.at));

@@ -45,7 +45,8 @@ impl UserCommand {
     }
 
     fn start(&self, addresses: Vec<(String, String)>) -> io::Result<NodeProcess> {
-        let (log, mut command) = (File::create(&self.log)?, Command::new("sh"));
+        let log = File::create(&self.log)?;
+        let mut command = Command::new("sh");
         command.args(["-c", &self.line]).current_dir(&self.work_dir);
         command.env(BINARY_VARIABLE, env::current_exe()?).envs(&self.env).envs(addresses);
         // These secrets belong to another cluster.

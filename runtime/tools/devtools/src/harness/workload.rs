@@ -76,7 +76,8 @@ impl Stream {
     /// For the run's own services, whose payloads have a checksum. Some of its events get a hot, slow or
     /// failing key instead of one of `keys`.
     pub fn of_own(rate: u64, keys: u64, size: u64) -> Self {
-        let (topic, kind) = (TOPIC.to_owned(), KIND.to_owned());
+        let topic = TOPIC.to_owned();
+        let kind = KIND.to_owned();
         Self { topic, kind, rate, keys, key: default_key(), data: String::new(), size: Some(size) }
     }
 
@@ -108,7 +109,7 @@ impl Workload {
     /// Each published type once, with the sum of the handlers that started on its streams.
     pub(super) fn types(&self, n_started_by_stream: &BTreeMap<usize, u64>) -> Vec<TypeSummary> {
         let mut sums = BTreeMap::<_, u64>::new();
-        for (idx, stream) in self.streams.iter().enumerate().filter(|(_, stream)| 0 < stream.rate) {
+        for (idx, stream) in self.streams.iter().enumerate().filter(|(_, stream)| stream.rate > 0) {
             let sum = sums.entry((stream.topic.clone(), stream.kind.clone())).or_default();
             *sum += n_started_by_stream.get(&idx).copied().unwrap_or_default();
         }

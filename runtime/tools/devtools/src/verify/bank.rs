@@ -43,7 +43,8 @@ pub(super) struct BankReport {
 
 /// Writes the books of a run beside its history.
 pub(super) fn save(history: &Path, books: &[Books]) -> Result<(), CliError> {
-    let (path, json) = (books_path(history), serde_json::to_vec(books).expect("it is plain data"));
+    let path = books_path(history);
+    let json = serde_json::to_vec(books).expect("it is plain data");
     fs::write(&path, json).map_err(|error| file_failed(&path, &error))
 }
 
@@ -65,12 +66,14 @@ impl BankReport {
         books: &[Books],
         mut doubts: Vec<String>,
     ) -> Self {
-        let audits: Vec<_> = match books.iter().any(Books::is_of_cell) {
-            true => vec![audit_cells(books)],
-            false => books.iter().map(audit).collect(),
+        let audits: Vec<_> = if books.iter().any(Books::is_of_cell) {
+            vec![audit_cells(books)]
+        } else {
+            books.iter().map(audit).collect()
         };
         let mut violations: Vec<_> = audits.iter().flat_map(Audit::violations).collect();
-        let (mut run, mut unknown) = (&RunInfo::default(), 0);
+        let mut run = &RunInfo::default();
+        let mut unknown = 0;
         let mut program = &ProgramSummary::default();
         for line in lines {
             match &line.seen {
@@ -121,11 +124,12 @@ impl BankReport {
         let mut text = row("faults", self.faults.values().sum(), &kinds.join(", "));
         text.extend(self.outages.map(|outages| format!("{:30}{}\n", "", outages.text())));
         text += &row("unknown", self.unknown, "no definite response; repeated with the same id");
-        if 0 < self.handled_by_new_version {
+        if self.handled_by_new_version > 0 {
             text += &row("new version", self.handled_by_new_version, "events handled");
         }
         for audit in &self.audits {
-            let (nodes, total) = (count_noun(audit.nodes, "node"), audit.total_cents);
+            let nodes = count_noun(audit.nodes, "node");
+            let total = audit.total_cents;
             text += &format!("{}\n", audit.cluster);
             text +=
                 &row("  accounts", audit.accounts, &format!("on {nodes}, {total} cents in all"));

@@ -22,7 +22,8 @@ impl GoodEvents {
     /// While nothing succeeds and too few events fail to open a circuit breaker, nobody can tell an outage from bad
     /// events. So an event that has spent its attempts in such a time may be a dead letter.
     pub(super) fn of(lines: &[Line], of_group: u32) -> Self {
-        let (mut found, mut excused) = (Self::default(), BTreeSet::new());
+        let mut found = Self::default();
+        let mut excused = BTreeSet::new();
         let mut failures_since_success = BTreeMap::<u64, u32>::new();
         for line in lines {
             match line.seen {
@@ -36,7 +37,7 @@ impl GoodEvents {
                     let n_failures =
                         *failures_since_success.entry(offset).and_modify(|n| *n += 1).or_insert(1);
                     // The leader may learn of the last failure before it learns of an earlier failure elsewhere.
-                    if ATTEMPTS_MAX <= n_failures + 1
+                    if n_failures + 1 >= ATTEMPTS_MAX
                         && failures_since_success.len() < BREAKER_EVENTS
                     {
                         excused.insert(offset);
@@ -60,7 +61,8 @@ impl GoodEvents {
     }
 
     pub(super) fn violation(&self) -> Option<String> {
-        let (first, n_events) = (self.given_up.first()?, self.given_up.len());
+        let first = self.given_up.first()?;
+        let n_events = self.given_up.len();
         Some(format!(
             "an event pays only for its own faults: {n_events} good events became dead letters or were ignored, \
              the first at offset {first}"
@@ -83,7 +85,8 @@ mod tests {
 
     /// A digit is a failure of that event, and `+` a success. Event 0 ends as a dead letter.
     fn is_violated(outcomes: &str) -> bool {
-        let (group, topic) = (1, 1);
+        let group = 1;
+        let topic = 1;
         let ended = outcomes.chars().map(|it| {
             let (offset, outcome) = it
                 .to_digit(10)

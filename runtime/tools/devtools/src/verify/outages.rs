@@ -27,11 +27,12 @@ pub(super) struct Outages {
 impl Outages {
     /// `None` without a kill.
     pub(super) fn of(lines: &[Line]) -> Option<Self> {
-        let (mut kills, mut published) = (Vec::new(), Vec::new());
+        let mut kills = Vec::new();
+        let mut published = Vec::new();
         let mut started: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         // A service whose database fails has another reason to stand still.
-        let (has_database_faults, mut left_out) =
-            (lines.iter().any(|it| is_database_fault(&it.seen)), None);
+        let has_database_faults = lines.iter().any(|it| is_database_fault(&it.seen));
+        let mut left_out = None;
         for line in lines {
             match &line.seen {
                 HistoryEvent::Run(run) if has_database_faults => left_out = run.dependent_group,
@@ -54,8 +55,8 @@ impl Outages {
         let worst = |idx: usize| delivery.iter().filter_map(|of_group| of_group.get(idx)).max();
         let delivery = (0..kills.len()).filter_map(worst).copied().collect();
         let n_kills = publish.len() as u64;
-        let ((publish_p50_ms, publish_max_ms), (delivery_p50_ms, delivery_max_ms)) =
-            (median_and_max_ms(publish)?, median_and_max_ms(delivery)?);
+        let (publish_p50_ms, publish_max_ms) = median_and_max_ms(publish)?;
+        let (delivery_p50_ms, delivery_max_ms) = median_and_max_ms(delivery)?;
         Some(Self {
             kills: n_kills,
             publish_p50_ms,

@@ -47,7 +47,8 @@ pub(super) fn parse_new_version(text: &str) -> Result<NewVersion, String> {
 /// Refuses an outbox or a webhook whose URL has not moved with the ports of the dependencies. The run would take the
 /// rows of a real database, or send signed events to a real receiver.
 pub(super) fn refuse_external(original: &Project, moved: &Project) -> Result<(), CliError> {
-    let (before, after) = (&original.node_settings, &moved.node_settings);
+    let before = &original.node_settings;
+    let after = &moved.node_settings;
     let outboxes = before.outboxes.iter().zip(after.outboxes.values());
     let outboxes = outboxes.map(|((name, old), new)| ("outbox", name, old.url == new.url));
     let webhooks = before.webhooks.iter().zip(after.webhooks.values());
@@ -89,7 +90,8 @@ pub(super) fn deployments(
     }
     let mut named = BTreeSet::new();
     for version in deploys.iter().chain(canaries) {
-        let (new, is_repeated) = (version.of(project)?, !named.insert(&version.service));
+        let new = version.of(project)?;
+        let is_repeated = !named.insert(&version.service);
         if let Some(why) = why_left_out(&new).or(is_repeated.then_some("it is named twice")) {
             let what = format!("a deploy of {} cannot be verified: {why}", new.name);
             return Err(CliError::Usage {

@@ -73,8 +73,8 @@ mod tests {
         assert_eq!((streams.len(), streams[0].rate, streams[0].key.as_str()), (1, 100, "{key}"));
         fs::write(file.path(), "load = './checkouts'").unwrap();
         assert!(read(file.path()).unwrap().publish.is_empty());
-        let (not_json, misspelled) =
-            (text.replace("{}", "{"), format!("{text}\n[group.a]\nidel = true"));
+        let not_json = text.replace("{}", "{");
+        let misspelled = format!("{text}\n[group.a]\nidel = true");
         for bad in ["publish = []", &not_json, &misspelled] {
             fs::write(file.path(), bad).unwrap();
             assert!(read(file.path()).is_err(), "{bad}");

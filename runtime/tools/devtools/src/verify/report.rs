@@ -193,7 +193,7 @@ impl VerifyReport {
             count(stats.duplicates_bound)
         );
         row("duplicates", stats.duplicates, &bound);
-        if 0 < stats.late_starts {
+        if stats.late_starts > 0 {
             row(
                 "late starts",
                 stats.late_starts,
@@ -299,7 +299,9 @@ pub(super) fn faults(lines: &[Line]) -> BTreeMap<String, u64> {
 /// Longest time, in microseconds, from a crash of the node to the first acknowledgement of a publish
 /// that started after the restart.
 fn slowest_recovery_us(lines: &[Line]) -> Option<u64> {
-    let (mut slowest, mut down_us, mut up_us) = (None, None, None);
+    let mut slowest = None;
+    let mut down_us = None;
+    let mut up_us = None;
     let mut begun_us = BTreeMap::new();
     for line in lines {
         match &line.seen {
@@ -317,7 +319,8 @@ fn slowest_recovery_us(lines: &[Line]) -> Option<u64> {
                     && up <= begun
                 {
                     slowest = slowest.max(Some(line.at_us.saturating_sub(down)));
-                    (down_us, up_us) = (None, None);
+                    down_us = None;
+                    up_us = None;
                 }
             }
             HistoryEvent::Refused { op, .. } | HistoryEvent::Unknown { op, .. } => {
@@ -384,7 +387,8 @@ mod tests {
             faults_overlapped: 2,
             ..HistoryStats::default()
         };
-        let (violations, doubts) = (Vec::new(), Vec::new());
+        let violations = Vec::new();
+        let doubts = Vec::new();
         let not_checked = Vec::new();
         Verdict { judgement: Judgement::Valid, violations, doubts, not_checked, stats }
     }

@@ -80,7 +80,9 @@ pub(super) fn nodes(
                 .setting("broker.cell", cell)
                 .setting("broker.partitions", cell.n_partitions);
         }
-        let (name, port, data) = (id, node.port, node.data);
+        let name = id;
+        let port = node.port;
+        let data = node.data;
         let checks = vec![ReadyCheck::Readyz { port }];
         nodes.push(NodeSetup { name, command, new_version: None, port, checks, journal, data });
     }
@@ -106,7 +108,9 @@ pub(super) fn dead_letters(
         .setting("bridge.dead.read", there)
         .setting("bridge.dead.topic", DEAD_LETTERS)
         .setting("bridge.dead.create", true);
-    let (name, port, data) = (DEAD_LETTERS.to_owned(), node.port, node.data);
+    let name = DEAD_LETTERS.to_owned();
+    let port = node.port;
+    let data = node.data;
     let checks = vec![ReadyCheck::Readyz { port }];
     Ok(NodeSetup { name, command, new_version: None, port, checks, journal: PathBuf::new(), data })
 }
@@ -114,10 +118,12 @@ pub(super) fn dead_letters(
 /// A lone node with the service of the bank, which starts from a backup.
 pub(super) fn restore(dir: &Dir, history: &Path) -> Result<Restore, CliError> {
     let node = temporary::lone_node(&dir.data().join("restored"))?;
-    let (tidings, log) = (std::env::current_exe()?, history.with_extension("restored.log"));
+    let tidings = std::env::current_exe()?;
+    let log = history.with_extension("restored.log");
     File::create(&log).map_err(|error| file_failed(&log, &error))?;
     let command = NodeCommand::new(&tidings, ["verify-node", "bank"], log).attached(&tidings);
-    let (command, backups) = (node.configure(command), dir.data().join("backups"));
+    let command = node.configure(command);
+    let backups = dir.data().join("backups");
     Ok(Restore { backups, command, port: node.port, data: node.data })
 }
 

@@ -92,7 +92,8 @@ impl Builder<'_> {
         self.system.setup.clone_from(&project.setup);
         for program in &project.dependencies {
             program.check_program()?;
-            let (name, port) = (program.name.to_string(), program.first_port);
+            let name = program.name.to_string();
+            let port = program.first_port;
             let data_dir = &std::path::absolute(self.dir.data().join(format!("{name}.1")))?;
             fs::create_dir_all(data_dir).map_err(|error| file_failed(data_dir, &error))?;
             let log = &self.log.with_extension(format!("{name}.1.log"));
@@ -117,7 +118,8 @@ impl Builder<'_> {
         port: u16,
         credential_file: &Path,
     ) -> Result<(), CliError> {
-        let (process, mut connect) = (self.next_number(), Vec::new());
+        let process = self.next_number();
+        let mut connect = Vec::new();
         for (node_number, node) in (1..).zip(self.nodes) {
             let (scheme, target) = match service.protocol {
                 Protocol::Instance => ("", node.instances_address()),
@@ -150,7 +152,8 @@ impl Builder<'_> {
             command.variables.insert(0, ("TMPDIR".to_owned(), scratch));
             command.attached(&tidings)
         };
-        let (command, new_version) = (command_of(service), new_version.map(command_of));
+        let command = command_of(service);
+        let new_version = new_version.map(command_of);
         let checks = service.ready_checks(place.port);
         self.system.processes.push(NodeSetup {
             name,

@@ -303,7 +303,8 @@ fn snapshot_is_installed_despite_purges_and_crashes() {
 fn rate_limit_holds_after_a_restart() {
     let limit = Limit { concurrency: None, per_second: NonZeroU32::new(200) };
     let with_backlog = |mut plan: Plan| {
-        (plan.workload.limit, plan.workload.burst_percent) = (limit, 30);
+        plan.workload.limit = limit;
+        plan.workload.burst_percent = 30;
         Plan { groups: vec![vec![0, 1]], serving: vec![vec![0]], ..plan }
     };
     let kill = (4 * SECOND, Fault::Kill(FaultTarget::Leader, 3 * SECOND));
@@ -385,7 +386,7 @@ fn work_goes_on_beside_broken_members_and_after_an_outage() {
         stats += report.stats;
     }
     assert!(
-        50 < stats.broken_attempts && 5 < stats.probe_checks && 5 < stats.resume_checks,
+        stats.broken_attempts > 50 && stats.probe_checks > 5 && stats.resume_checks > 5,
         "{stats:?}"
     );
 }

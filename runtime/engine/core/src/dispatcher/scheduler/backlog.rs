@@ -104,7 +104,7 @@ impl Scheduler {
             n_events: n_events as u64,
         };
         let mut counts: Vec<_> =
-            counts.into_iter().map(count).filter(|it| 0 < it.n_events).collect();
+            counts.into_iter().map(count).filter(|it| it.n_events > 0).collect();
         counts.sort_by_key(|count| Reverse(count.n_events));
         counts
     }
@@ -119,11 +119,11 @@ impl Scheduler {
         for key in self.table.large_keys().chain(firsts) {
             let found = self.table.key(key);
             largest.insert((Reverse(found.n_queued().saturating_sub(found.n_in_flight())), key));
-            if BACKLOG_NAMES_MAX < largest.len() {
+            if largest.len() > BACKLOG_NAMES_MAX {
                 largest.pop_last();
             }
         }
-        let waiting = largest.into_iter().filter(|&(Reverse(n_events), _)| 0 < n_events);
+        let waiting = largest.into_iter().filter(|&(Reverse(n_events), _)| n_events > 0);
         waiting.filter_map(|(Reverse(n), key)| self.waiting_key(key, n, is_quota_full)).collect()
     }
 
@@ -135,7 +135,8 @@ impl Scheduler {
             (None, Stage::DeadLettering) if is_quota_full => WaitReason::DeadLetterQuota,
             (None, _) => WaitReason::EarlierEvent,
         };
-        let (key, n_events) = (self.table.name(key)?.into(), n_events as u64);
+        let key = self.table.name(key)?.into();
+        let n_events = n_events as u64;
         Some(WaitingKey { key, n_events, reason, topic: first.topic, offset: first.offset })
     }
 
@@ -144,7 +145,7 @@ impl Scheduler {
         for (queue, queued) in self.all_queues() {
             let Queue::Tenant(tenant) = queue else { continue };
             largest.insert((Reverse(queued.n_events), tenant), queued);
-            if BACKLOG_NAMES_MAX < largest.len() {
+            if largest.len() > BACKLOG_NAMES_MAX {
                 largest.pop_last();
             }
         }

@@ -114,7 +114,8 @@ impl Scheduler {
         size: BatchSize,
     ) -> bool {
         let BatchSize::Fixed(Batching { size, wait }) = size else { return false };
-        let (kind, queues) = (AttemptKind::First, self.table.queues());
+        let kind = AttemptKind::First;
+        let queues = self.table.queues();
         let routed = || self.routes_of(member, kind).map(|(route, _)| Queue::Routed(kind, route));
         let ready = || self.queues_of(member, kind).chain(routed());
         let n_ready: usize = ready().map(|queue| queues.n_events(queue)).sum();
@@ -185,7 +186,7 @@ impl Scheduler {
     fn delivery(&self, id: TrackedId, epoch: GroupEpoch) -> Delivery {
         let tracked = self.get(id);
         let failures = tracked.history().map(|history| history.failures).unwrap_or_default();
-        let since_ms = if 0 < failures.attempts { failures.since_ms } else { self.now_ms };
+        let since_ms = if failures.attempts > 0 { failures.since_ms } else { self.now_ms };
         Delivery {
             topic: tracked.topic,
             offset: tracked.offset,
@@ -280,7 +281,7 @@ impl Scheduler {
     fn take_events(&mut self, (member, key): (MemberIdx, KeyId), batch: &mut OpenBatch) -> bool {
         let first = self.table.key(key).first().expect("a ready key has an event");
         let probed = self.probed_route(member, key);
-        let is_alone = probed.is_some() || 0 < self.get(first).n_crashes();
+        let is_alone = probed.is_some() || self.get(first).n_crashes() > 0;
         batch.n_bytes += self.row_of(first).map_or(0, |row| row_bytes(row));
         if !self.fits(first, batch) || (is_alone && !batch.ids.is_empty()) {
             return false;
@@ -325,7 +326,7 @@ impl Scheduler {
         batch.ids.is_empty()
             || (batch.ids.len() < batch.n_events_max
                 && batch.n_bytes + event.encoded_bytes() <= batch.n_bytes_max
-                && (0 < batch.n_tokens || !self.is_limited(id)))
+                && (batch.n_tokens > 0 || !self.is_limited(id)))
     }
 
     /// Whether an event would pass all gates as soon as the earlier events of its key have succeeded.

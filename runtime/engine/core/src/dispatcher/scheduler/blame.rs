@@ -25,7 +25,8 @@ impl Scheduler {
         if self.breakers.is_empty() {
             return;
         }
-        let (topic, payload) = (self.get(id).topic, self.table.events.payload(id));
+        let topic = self.get(id).topic;
+        let payload = self.table.events.payload(id);
         let Some(breaker) = payload.and_then(|it| self.breaker_names.of_success(topic, it)) else {
             return;
         };
@@ -48,17 +49,20 @@ impl Scheduler {
         (error, is_last): (&str, bool),
         wall_ms: u64,
     ) -> Blame {
-        let (member, history) = (self.member_of(id), self.history_mut(id));
-        let (known, previous, failed_at) =
-            (history.breaker, history.last_failure, history.failed_at);
+        let member = self.member_of(id);
+        let history = self.history_mut(id);
+        let known = history.breaker;
+        let previous = history.last_failure;
+        let failed_at = history.failed_at;
         history.failed_at.add(member);
-        let (tracked, payload) = (self.table.events.get(id), self.table.events.payload(id));
+        let tracked = self.table.events.get(id);
+        let payload = self.table.events.payload(id);
         let event = (tracked.topic, tracked.offset);
         let read = payload.map(|it| self.breaker_names.of_failure(event.0, it));
         // A new leader that has not read the event yet cannot tell whether there is an outage.
         let Some(breaker) = read.or(known) else { return Blame::Unknown };
         let restriction = payload.and_then(|it| self.types.restriction(tracked.topic, it));
-        let purpose = if 0 < tracked.n_crashes() { Purpose::AfterCrash } else { Purpose::Retry };
+        let purpose = if tracked.n_crashes() > 0 { Purpose::AfterCrash } else { Purpose::Retry };
         let blame = self.blame(member, Route { purpose, breaker, failed_at, restriction }, is_last);
         self.set_breaker(id, breaker);
         let judgement = self.breakers.failed((breaker, event), previous, error, self.now_ms);

@@ -79,11 +79,12 @@ impl Scheduler {
         let cache = &mut self.cache;
         cache.n_delivered = (cache.n_delivered.0 + n_events, cache.n_delivered.1 + n_bytes);
         let bytes_max = (self.budget.cache_bytes() / 2).max(READ_STEP_BYTES);
-        if READ_AHEAD_EVENTS <= cache.n_delivered.0 || bytes_max <= cache.n_delivered.1 {
+        if cache.n_delivered.0 >= READ_AHEAD_EVENTS || cache.n_delivered.1 >= bytes_max {
             if self.now_ms < cache.turned_over_ms + millis(READ_PAST_AFTER) {
                 cache.flows_until_ms = self.now_ms + millis(READ_PAST_AFTER);
             }
-            (cache.n_delivered, cache.turned_over_ms) = ((0, 0), self.now_ms);
+            cache.n_delivered = (0, 0);
+            cache.turned_over_ms = self.now_ms;
         }
     }
 
@@ -92,7 +93,8 @@ impl Scheduler {
         self.learn_from(id, event);
         let key = self.get(id).key;
         let found = self.table.key(key);
-        let (is_first, is_blocked) = (found.first() == Some(id), found.is_blocked());
+        let is_first = found.first() == Some(id);
+        let is_blocked = found.is_blocked();
         if found.first_deferred() != Some(id) {
             return;
         }
@@ -165,7 +167,9 @@ impl Scheduler {
                 && is_wanted
                 && self.cache.load_after_ms <= self.now_ms
             {
-                let (group, topic, from) = (step.group, tracked.topic, tracked.offset);
+                let group = step.group;
+                let topic = tracked.topic;
+                let from = tracked.offset;
                 self.cache.loads.push((kind, (topic, from)));
                 step.out.reads.push(EventRead { group, topic, from, max_bytes: READ_STEP_BYTES });
             }

@@ -28,7 +28,8 @@ const fn at(queue: Queue, rank: u64) -> Option<Place> {
 impl Scheduler {
     /// Moves a key to the queue that its next event belongs in.
     pub(super) fn place(&mut self, key: KeyId) {
-        let (before, place) = (self.table.key(key).place(), self.find_place(key));
+        let before = self.table.key(key).place();
+        let place = self.find_place(key);
         self.table.move_to(key, place);
         let is_blocked = place.is_some_and(|place| place.queue.is_blocked());
         if place.is_none() || is_blocked {
@@ -101,7 +102,8 @@ impl Scheduler {
         kind: AttemptKind,
         (order, turn): (u64, Option<u64>),
     ) -> Option<Place> {
-        let (tracked, found) = (self.get(id), self.table.key(key));
+        let tracked = self.get(id);
+        let found = self.table.key(key);
         let Some(event) = self.payload(id) else {
             return at(Queue::Load(kind), turn.unwrap_or(order));
         };
@@ -130,7 +132,7 @@ impl Scheduler {
         };
         match tracked.history().filter(|_| kind == AttemptKind::Retry) {
             // Other possible poison events wait for this event, so it goes first.
-            Some(history) if 0 < history.n_crashes => at(ready, 0),
+            Some(history) if history.n_crashes > 0 => at(ready, 0),
             Some(history) => match history.failures.next {
                 NextAttempt::At(at_ms) => at(ready, turn.unwrap_or(at_ms)),
                 // An event that is given up has no back-off, so it goes before the retries that had one.
@@ -149,7 +151,7 @@ impl Scheduler {
             // A redriven event has its part of the quota of dead letters already.
             let has_turn = history.redrive.is_some() || self.given_up.contains(&id);
             if !has_turn {
-                if GIVEN_UP_EVENTS_MAX <= self.given_up.len() || !self.is_next(Queue::GivenUp, key)
+                if self.given_up.len() >= GIVEN_UP_EVENTS_MAX || !self.is_next(Queue::GivenUp, key)
                 {
                     return at(Queue::GivenUp, order);
                 }
@@ -172,12 +174,12 @@ impl Scheduler {
         let n_ranked = if self.needs_isolation(id) { 0 } else { n_crashes.min(u8::MAX.into()) };
         let rank = u64::from(n_ranked) << CRASHES_SHIFT | order;
         at(Queue::PoisonEvent, rank)
-            .filter(|_| 0 < n_crashes && !self.poison_events.contains_key(&id))
+            .filter(|_| n_crashes > 0 && !self.poison_events.contains_key(&id))
     }
 
     fn tenant_gate(&mut self, key: KeyId, id: TrackedId, order: u64) -> Option<Place> {
         // A member that has resumed since the key got its permit may have brought running events of the tenant.
-        let is_void = |tenant| 0 < self.n_unread_in_flight || self.tenants.is_over_limit(tenant);
+        let is_void = |tenant| self.n_unread_in_flight > 0 || self.tenants.is_over_limit(tenant);
         if self.table.key(key).tenant.is_some_and(is_void) {
             self.return_permit(key);
         }
@@ -195,7 +197,8 @@ impl Scheduler {
     /// The payloads of its own key do not count. The key was let in because there was room without them, and
     /// would otherwise lose them and be let in again for ever.
     fn has_room_for(&self, restriction: Restriction, key: KeyId, rank: u64) -> bool {
-        let (queues, ready) = (self.table.queues(), Queue::ReadyFor(restriction));
+        let queues = self.table.queues();
+        let ready = Queue::ReadyFor(restriction);
         let n_bytes_max = self.budget.cache_bytes() + self.table.key(key).payload_bytes();
         let has_room =
             queues.len(ready) < READY_FOR_TYPE_MAX && self.events().cached().n_bytes < n_bytes_max;
@@ -246,7 +249,7 @@ impl Scheduler {
                 _ => {}
             }
         }
-        while 0 < self.n_moves_left
+        while self.n_moves_left > 0
             && self.n_unread_in_flight == 0
             && let Some(tenant) = self.tenants.next_due(self.mono_ms)
         {
@@ -268,7 +271,7 @@ impl Scheduler {
 
     /// Places the first keys of a queue again, until one of them stays there.
     fn let_pass(&mut self, queue: Queue, is_open: impl Fn(&Self) -> bool) {
-        while 0 < self.n_moves_left
+        while self.n_moves_left > 0
             && let Some(first) = self.table.queues().first(queue).filter(|_| is_open(self))
         {
             self.place(first.1);
@@ -285,7 +288,7 @@ impl Scheduler {
         let queue = Queue::Breaker(breaker);
         self.let_pass(queue, |_| true);
         if self.breakers.next_probe_ms(breaker).is_some_and(|at_ms| at_ms <= self.now_ms)
-            && 0 < self.n_moves_left
+            && self.n_moves_left > 0
             && let Some((_, key)) = self.table.queues().first(queue)
             && let Some(probe) = self.table.key(key).first().map(|id| self.get(id))
         {

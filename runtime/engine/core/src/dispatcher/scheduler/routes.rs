@@ -50,17 +50,18 @@ impl Scheduler {
     /// The route of an event with its payload. `None` if all members suit it.
     #[inline]
     pub(super) fn route(&self, id: TrackedId) -> Option<Route> {
-        let may_matter = 1 < self.candidates.len()
+        let may_matter = self.candidates.len() > 1
             && (self.health.is_any_ejected() || self.get(id).has_failed());
         if may_matter { self.find_route(id) } else { None }
     }
 
     fn find_route(&self, id: TrackedId) -> Option<Route> {
-        let (tracked, event) = (self.get(id), self.payload(id)?);
+        let tracked = self.get(id);
+        let event = self.payload(id)?;
         let known = tracked.history().and_then(|history| history.breaker);
         let breaker = known.or_else(|| self.breaker_names.find(tracked.topic, event))?;
         let (purpose, failed_at) = match tracked.history().filter(|it| it.has_failed()) {
-            Some(history) if 0 < history.n_crashes => (Purpose::AfterCrash, FailedAt::default()),
+            Some(history) if history.n_crashes > 0 => (Purpose::AfterCrash, FailedAt::default()),
             Some(_) if tracked.is_given_up() => (Purpose::Reaction, FailedAt::default()),
             Some(history) => (Purpose::Retry, history.failed_at),
             None if self.health.is_any_ejected_for(breaker) => {

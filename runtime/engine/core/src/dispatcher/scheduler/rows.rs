@@ -93,7 +93,8 @@ impl Scheduler {
 
     /// The first event of a locked key does not start again until the state of the group has room for these bytes.
     pub(in crate::dispatcher) fn wait_for_room(&mut self, id: TrackedId, n_bytes: u64) {
-        let (hash, order) = (self.key_hash(id), self.get(id).order);
+        let hash = self.key_hash(id);
+        let order = self.get(id).order;
         if let Some((rows, order)) = self.rows.as_mut().zip(order) {
             rows.growths.insert(hash, (order.get(), n_bytes));
         }
@@ -106,7 +107,7 @@ impl Scheduler {
     /// Lets the oldest keys that wait for room start again, as far as their rows fit into these bytes.
     pub(in crate::dispatcher) fn offer_room(&mut self, mut n_bytes: u64) {
         for _ in 0..GROUP_IN_FLIGHT_EVENTS_MAX {
-            let oldest = self.table.queues().keys(Queue::StateLimit).next().filter(|_| 0 < n_bytes);
+            let oldest = self.table.queues().keys(Queue::StateLimit).next().filter(|_| n_bytes > 0);
             let Some((key, rows)) = oldest.zip(self.rows.as_mut()) else { return };
             let (_, growth_bytes) =
                 rows.growths.remove(&self.table.key(key).hash).unwrap_or_default();

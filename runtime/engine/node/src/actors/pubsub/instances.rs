@@ -40,7 +40,8 @@ impl PubSubActor {
         (link, event): (Arc<InstanceLink>, InstanceEvent),
         state: &mut State,
     ) {
-        let (instance, links) = (link.instance, &self.shared.instances);
+        let instance = link.instance;
+        let links = &self.shared.instances;
         match event {
             InstanceEvent::Up => {
                 if let Err(reason) = self.check_link(&link, state) {
@@ -149,7 +150,7 @@ impl PubSubActor {
     }
 
     fn answer_instance(&self, (from, id): (NodeId, u64), question: &[u8], state: &mut State) {
-        if QUESTION_BYTES_MAX < question.len() {
+        if question.len() > QUESTION_BYTES_MAX {
             let reason = format!("a question must have at most {QUESTION_BYTES_MAX} bytes");
             return self.close_link(from, &reason);
         }
@@ -197,7 +198,8 @@ impl PubSubActor {
     /// The instance asks again if the store has not reached the entry that is committed now, or if too many
     /// reads of its credential are under way.
     fn answer_from_store(&self, (to, id): (NodeId, u64), lookup: KeyLookup, leader: &Replica) {
-        let (shared, commit) = (Arc::clone(&self.shared), leader.status().commit);
+        let shared = Arc::clone(&self.shared);
+        let commit = leader.status().commit;
         let credential = leader.state().instance(to).and_then(|it| it.credential.as_ref());
         let credential = credential.expect("it has got an answer");
         let mut read = shared.shares.reservation(credential, Share::StateReads, INSTANCE_READS_MAX);

@@ -100,15 +100,18 @@ impl Shared {
     /// Counts the attempts in a report of this instance's workers, and keeps the last failure. For nodes, and
     /// for whole groups, the leader does that.
     pub(crate) fn note_report(&self, group: GroupId, report: &BatchReport) {
-        let (group, mut n_successes, mut n_failures, mut last_failure) =
-            (self.groups.name_of(group), 0, 0, None);
+        let group = self.groups.name_of(group);
+        let mut n_successes = 0;
+        let mut n_failures = 0;
+        let mut last_failure = None;
         for outcome in &report.outcomes {
             match &outcome.result {
                 DeliveryResult::Retry { class: FailureClass::RetryIn, .. } => {}
                 DeliveryResult::Retry { message, .. }
                 | DeliveryResult::DeadLetter { message, .. }
                 | DeliveryResult::GiveUp { message, .. } => {
-                    (n_failures, last_failure) = (n_failures + 1, Some(message))
+                    n_failures = n_failures + 1;
+                    last_failure = Some(message);
                 }
                 result => n_successes += u64::from(result.is_success()),
             }
@@ -174,7 +177,8 @@ impl Shared {
                     self.metrics.dead_letters.get_or_create(&label).inc_by(range.len.into());
                 }
                 &Effect::Lost { group, topic, n_events } => {
-                    let (group, topic) = (self.groups.name_of(group), self.topic_text(topic));
+                    let group = self.groups.name_of(group);
+                    let topic = self.topic_text(topic);
                     warn!(
                         group,
                         topic, n_events, "retention deleted events before they were handled"
@@ -186,7 +190,8 @@ impl Shared {
                     self.note_missed(group, topic, n_events)
                 }
                 &Effect::MissedCompacted { group, topic } => {
-                    let (group, topic) = (self.groups.name_of(group), self.topic_text(topic));
+                    let group = self.groups.name_of(group);
+                    let topic = self.topic_text(topic);
                     warn!(group, topic, "the group skips events that compaction has removed");
                     let message =
                         format!("{group} skips the events of {topic} that compaction has removed");
@@ -202,7 +207,8 @@ impl Shared {
         if self.topics.name(topic).is_some_and(|name| name.source() != TopicSource::Publishers) {
             return;
         }
-        let (group, topic) = (self.groups.name_of(group), self.topic_text(topic));
+        let group = self.groups.name_of(group);
+        let topic = self.topic_text(topic);
         warn!(group, topic, n_events, "the group starts after events that retention has deleted");
         let message = format!(
             "{group} starts at offset {n_events} of {topic}: retention has deleted the earlier events"
@@ -215,9 +221,10 @@ impl Shared {
         if let Some((_, bridge)) = self.bridges.iter().find(|(group, _)| group.as_str() == name) {
             bridge.set_paused(is_paused);
         }
-        let (kind, verb) = match is_paused {
-            true => (IncidentKind::DeliveryPaused, "paused"),
-            false => (IncidentKind::DeliveryResumed, "resumed"),
+        let (kind, verb) = if is_paused {
+            (IncidentKind::DeliveryPaused, "paused")
+        } else {
+            (IncidentKind::DeliveryResumed, "resumed")
         };
         self.note_incident(kind, Some(&name), format!("{name} was {verb}"));
     }

@@ -157,9 +157,10 @@ impl PubSubActor {
         let removed: BTreeSet<NodeId> = replica.removed().collect();
         state.peers.n_removed = removed.len();
         for link in carrier.links().into_iter().filter(|link| removed.contains(&link.peer)) {
-            match state.peers.linked.contains(&link.peer) {
-                true => self.shared.send(link.peer, PeerMessage::Removed),
-                false => carrier.forget(link.peer),
+            if state.peers.linked.contains(&link.peer) {
+                self.shared.send(link.peer, PeerMessage::Removed)
+            } else {
+                carrier.forget(link.peer)
             }
         }
     }

@@ -115,7 +115,7 @@ async fn forget_retired_types(
     let name = group.clone();
     let known = node.read_state(move |state| state.group(&name)).await?;
     let Some(known) = known else { return Ok(()) };
-    let has_timers = known.state.is_some_and(|totals| 0 < totals.n_timers);
+    let has_timers = known.state.is_some_and(|totals| totals.n_timers > 0);
     let retired =
         known.filters.select(|it| !(handled.covers(it) || (has_timers && it.kind() == TIMER_TYPE)));
     // Otherwise the group would leave the topics of a retired pattern that the new handlers take over.
@@ -129,7 +129,8 @@ async fn forget_retired_types(
             topic = %filter.topic,
             "the service no longer handles this type; its pending and later events are skipped"
         );
-        let (group, filters) = (known.id, EventFilters::from(vec![filter.clone()]));
+        let group = known.id;
+        let filters = EventFilters::from(vec![filter.clone()]);
         let unsettled = node
             .reader()
             .unsettled_of_type(group, (&filters, handled), FORGET_SEARCH_BYTES)

@@ -31,7 +31,8 @@ impl Shared {
 
     fn service_info(&self, group: &GroupName, service: &ServiceStatus) -> ServiceInfo {
         let now = self.clock.now();
-        let (n_children, n_workers) = (service.children.len(), service.n_workers as usize);
+        let n_children = service.children.len();
+        let n_workers = service.n_workers as usize;
         let (tasks, workers) = service.children.split_at(n_children.saturating_sub(n_workers));
         let listed = tasks.iter().chain(notable_workers(workers, now));
         let children: Vec<_> = listed.map(|child| self.child_info(child, now)).collect();
@@ -96,7 +97,7 @@ fn notable_workers(workers: &[ChildStatus], now: Duration) -> Vec<&ChildStatus> 
     let mut ranked: Vec<_> = workers.iter().enumerate().collect();
     ranked.sort_by_cached_key(|(_, worker)| {
         let blocked = worker.inbox.as_ref().and_then(|inbox| inbox.blocked_for(now));
-        let is_blocked = blocked.is_some_and(|blocked| HANDLER_BLOCKED_AFTER <= blocked);
+        let is_blocked = blocked.is_some_and(|blocked| blocked >= HANDLER_BLOCKED_AFTER);
         let is_down = worker.state != ChildState::Running;
         let running_for = running_since(worker).map(|since| now.saturating_sub(since));
         Reverse((is_blocked, is_down, worker.last_reason.is_some(), running_for))

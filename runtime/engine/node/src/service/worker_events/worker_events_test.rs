@@ -37,7 +37,8 @@ fn delivery(offset: u64) -> Delivery {
 }
 
 fn worker_events(node: &TestCore, source: Option<Arc<dyn EventSource>>) -> WorkerEvents {
-    let (shared, group) = (&node.handle.shared, GroupId::new(1));
+    let shared = &node.handle.shared;
+    let group = GroupId::new(1);
     WorkerEvents::new(WorkerParts {
         worker: WorkerId::new(1),
         inbox: Arc::new(WorkerInbox::new()),

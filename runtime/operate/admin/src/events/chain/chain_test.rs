@@ -12,7 +12,8 @@ async fn publish(node: &TestNode, topic: &str, (id, key): (&str, &str), cause: O
     let publisher = node.core.handle.publisher();
     let topic = publisher.topic(&TopicName::new(topic).unwrap()).await.unwrap();
     let pairs = cause.into_iter().flat_map(|cause| [(CAUSE, cause), (SOURCE, "shop")]);
-    let (headers, key) = (&headers::encode(pairs).unwrap(), key.as_bytes());
+    let headers = &headers::encode(pairs).unwrap();
+    let key = key.as_bytes();
     let event = NewEvent { id, kind: "a.v1", key, time_ms: 0, headers, payload: b"1" };
     publisher.publish_all(topic, &[event], &[]).await.unwrap();
 }

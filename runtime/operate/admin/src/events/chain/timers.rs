@@ -81,7 +81,8 @@ impl Admin {
                 let id = timer_id(&timer, event.key(), &mut id);
                 let has_fired = chain.iter().any(|stored| stored.event.id() == id);
                 if timer.token == token && timer.name != RowTimer::EXPIRY && !has_fired {
-                    let (group, due_at) = (group.name.to_string(), time_text(timer.due_ms));
+                    let group = group.name.to_string();
+                    let due_at = time_text(timer.due_ms);
                     pending.push(PendingTimerInfo { group, name: timer.name, due_at });
                 }
             }

@@ -26,7 +26,8 @@ impl World {
     fn new() -> Self {
         let now = Instant::now();
         let partitions = Partitions::new(7);
-        let (next, committed) = (Offset::ZERO, Offset::ZERO);
+        let next = Offset::ZERO;
+        let committed = Offset::ZERO;
         let mut world = Self {
             partitions,
             session: 0,
@@ -146,7 +147,8 @@ fn settled_events_can_be_redriven() {
     let mut world = World::new();
     world.read(2);
     world.deliver(0);
-    let (dead, open) = (world.log[0].0, world.log[1].0);
+    let dead = world.log[0].0;
+    let open = world.log[1].0;
     world.partitions.dead_lettered(dead);
     world.commit();
     world.now += 2 * LATER;
@@ -258,7 +260,8 @@ fn the_window_is_used_by_unsettled_events_only() {
 fn events_that_the_broker_repeats_are_acknowledged_and_not_copied_again() {
     let mut world = World::new();
     world.read(2);
-    let (partitions, session) = (&mut world.partitions, (0, world.session));
+    let partitions = &mut world.partitions;
+    let session = (0, world.session);
     assert!(world.log.iter().all(|(copy, _)| partitions.try_start(*copy, world.now)));
     let unsettled = vec![AckRange { start: Offset::ZERO, len: 1 }];
     let settled = partitions.settle(&Progress { end: Offset::new(2), unsettled });

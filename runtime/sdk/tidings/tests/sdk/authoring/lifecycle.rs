@@ -36,10 +36,12 @@ impl Store {
 
 /// Starts a node on which call number `n` of the constructor takes `seconds(n)`.
 async fn start(seconds: fn(u32) -> u64, hangs_in_stop: bool) -> (TestNode, Notes) {
-    let (notes, n_calls) = (Notes::default(), AtomicU32::new(0));
+    let notes = Notes::default();
+    let n_calls = AtomicU32::new(0);
     let shared = notes.clone();
     let builder = TestNode::builder().service_with(move |_| {
-        let (notes, n) = (shared.clone(), n_calls.fetch_add(1, Ordering::Relaxed));
+        let notes = shared.clone();
+        let n = n_calls.fetch_add(1, Ordering::Relaxed);
         async move {
             sleep(seconds(n).secs()).await;
             Ok(Store { notes, hangs_in_stop })

@@ -32,7 +32,8 @@ async fn two_instances_share_one_rate_and_get_an_error_that_names_it() -> tiding
     cluster.set_publish_rate(&credential, 10).await;
     let start = || cluster.start_instance(&credential, TestNode::builder());
     let instances = [start().await?, start().await?];
-    let (end, mut n_stored) = (Instant::now() + 5.secs(), 0);
+    let end = Instant::now() + 5.secs();
+    let mut n_stored = 0;
     for instance in instances.iter().cycle().take(5_000).take_while(|_| Instant::now() < end) {
         match instance.publisher().publish(&placed("7")).await {
             Ok(_) => n_stored += 1,
@@ -48,7 +49,8 @@ async fn two_instances_share_one_rate_and_get_an_error_that_names_it() -> tiding
 
 #[tokio::test]
 async fn a_handler_that_emits_too_much_is_slowed_down_and_not_repeated() -> tidings::Result<()> {
-    let (cluster, notes) = (TestNode::builder().start_cluster(3).await, Notes::default());
+    let cluster = TestNode::builder().start_cluster(3).await;
+    let notes = Notes::default();
     let credential = cluster.create_credential("mailer", &["mailer=orders"], &["mails"]).await;
     cluster.set_publish_rate(&credential, 10).await;
     let written = notes.clone();

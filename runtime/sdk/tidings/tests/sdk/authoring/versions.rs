@@ -94,7 +94,8 @@ fn ledger<const IS_BATCHED: bool>(
 
 #[tokio::test]
 async fn one_handler_gets_all_versions_in_their_order() {
-    let (single, batched) = (Notes::default(), Notes::default());
+    let single = Notes::default();
+    let batched = Notes::default();
     let node = TestNode::builder()
         .service(ledger::<false>(&single))
         .service(ledger::<true>(&batched))
@@ -130,7 +131,8 @@ async fn an_instance_registers_the_types_that_it_handles_publishes_and_emits() {
         "order.paid.v3 publisher books Some(\"/id\")",
         "taxed.v1 publisher books None",
     ];
-    let (deadline, mut found) = (Instant::now() + 60.secs(), Vec::new());
+    let deadline = Instant::now() + 60.secs();
+    let mut found = Vec::new();
     while found != expected && Instant::now() < deadline {
         sleep(100.millis()).await;
         let topics = cluster.node(1).admin().topic_types(None).await.expect("the node runs");
@@ -157,7 +159,8 @@ async fn a_schema_that_is_too_large_switches_checking_off() {
 
     let node = TestNode::builder().start().await;
     node.publish(Wordy { id: "7".to_owned() }).await;
-    let (deadline, mut found) = (Instant::now() + 60.secs(), Vec::new());
+    let deadline = Instant::now() + 60.secs();
+    let mut found = Vec::new();
     while found.is_empty() && Instant::now() < deadline {
         sleep(100.millis()).await;
         let topics = node.admin().topic_types(None).await.expect("the node runs");

@@ -30,7 +30,8 @@ impl Directory {
 }
 
 fn builder(notes: &Notes) -> tidings::testkit::TestNodeBuilder {
-    let (notes, n_started) = (notes.clone(), AtomicU64::new(0));
+    let notes = notes.clone();
+    let n_started = AtomicU64::new(0);
     TestNode::builder().service_with(move |context| {
         let seconds = 1 + n_started.fetch_add(1, Ordering::Relaxed);
         std::future::ready(Ok(Directory { node: context.node(), seconds, notes: notes.clone() }))

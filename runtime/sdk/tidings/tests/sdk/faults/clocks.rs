@@ -142,7 +142,8 @@ async fn seek_is_right_after_downtime_and_with_unordered_times() {
         node = patients(&journal).start_on(node.stop().await).await;
     }
     node.publish(dose("ann", 0)).await;
-    let (group, topic) = (GroupName::new("patients").unwrap(), TopicName::new("doses").unwrap());
+    let group = GroupName::new("patients").unwrap();
+    let topic = TopicName::new("doses").unwrap();
     let mut offsets = Vec::new();
     for ago_ms in [HOUR_MS, 3 * HOUR_MS, -HOUR_MS] {
         let to = SeekTo::Time(node.handle().wall_ms().saturating_add_signed(-ago_ms));

@@ -48,7 +48,8 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     let removed = node.admin().delivery_history_at(&topic, Offset::new(5), false).await;
     assert!(removed.unwrap_err().to_string().contains("compacted"));
 
-    let (stopped, journal) = (node.crash().await, Journal::default());
+    let stopped = node.crash().await;
+    let journal = Journal::default();
     let for_workers = journal.clone();
     let services = TestNode::builder()
         .service(|| Lister)
@@ -64,7 +65,8 @@ async fn replay_of_a_compacted_topic_gets_the_newest_event_of_each_key() {
     assert_eq!(Vec::from_iter(missed.map(|it| it.group.as_deref())), [Some("lister")]);
 
     // The status of a group, a reset and a seek must all count the gaps.
-    let (lister, broken) = (GroupName::new("lister").unwrap(), GroupName::new("broken").unwrap());
+    let lister = GroupName::new("lister").unwrap();
+    let broken = GroupName::new("broken").unwrap();
     let n_missing = async |group: &GroupName| {
         let subscriptions = node.admin().group(group).await.unwrap().subscriptions;
         subscriptions.iter().map(|it| it.missing).sum::<u64>()

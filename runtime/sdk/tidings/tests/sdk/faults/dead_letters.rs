@@ -55,11 +55,13 @@ async fn edited_dead_letter_is_redriven_with_the_new_payload_and_keeps_the_origi
     let node = TestNode::start(strict(&journal)).await;
     node.publish(dose("ann", 250)).await;
     node.wait_until_settled("strict").await;
-    let (group, doses) = (GroupName::new("strict").unwrap(), TopicName::new("doses").unwrap());
+    let group = GroupName::new("strict").unwrap();
+    let doses = TopicName::new("doses").unwrap();
     let first = Offset::new(0);
 
     for (topic, at, bytes) in [("doses", 7, 9), ("nothing", 0, 9), ("doses", 0, EVENT_BYTES_MAX)] {
-        let (topic, at) = (TopicName::new(topic).unwrap(), Offset::new(at).into());
+        let topic = TopicName::new(topic).unwrap();
+        let at = Offset::new(at).into();
         match node.admin().edit_dead_letter(&group, &topic, at, &vec![b' '; bytes]).await {
             Err(EditError::Find(FindError::NotFound { what })) => {
                 assert_eq!(what, format!("dead letter {topic}@{at} of group strict"));
@@ -158,7 +160,8 @@ async fn with_dead_letters(n_events: usize) -> (TestNode, Journal, GroupName) {
 async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
     const N_DEAD: usize = GROUP_REDRIVEN_EVENTS_MAX + 100;
     let (node, journal, group) = with_dead_letters(N_DEAD).await;
-    let (admin, doses) = (node.admin(), TopicName::new("doses").unwrap());
+    let admin = node.admin();
+    let doses = TopicName::new("doses").unwrap();
     for (behind, first) in [(None, 0), (Some((doses, Offset::new(49).into())), 50)] {
         let page =
             admin.find_dead_letters(Some(&group), Default::default(), behind, 10).await.unwrap();
@@ -193,7 +196,8 @@ async fn redrive_of_more_than_the_window_takes_each_dead_letter_once() {
 #[tokio::test(start_paused = true)]
 async fn each_dead_letter_goes_to_one_of_several_operators() {
     let (node, _, group) = with_dead_letters(20).await;
-    let (admin, all) = (node.admin(), || DeadLetterSelection::All);
+    let admin = node.admin();
+    let all = || DeadLetterSelection::All;
     admin.pause(&group).await.unwrap();
     let some = |action, n_max| admin.bulk_step(action, &group, all(), None, n_max);
     let steps = tokio::join!(
@@ -210,7 +214,8 @@ async fn each_dead_letter_goes_to_one_of_several_operators() {
 #[tokio::test(start_paused = true)]
 async fn seek_deletes_later_dead_letters() {
     let (node, _, group) = with_dead_letters(8).await;
-    let (admin, doses) = (node.admin(), TopicName::new("doses").unwrap());
+    let admin = node.admin();
+    let doses = TopicName::new("doses").unwrap();
     let bytes_before = admin.pause(&group).await.unwrap().dead_letter_bytes;
     let seek = admin.seek(&group, &doses, SeekTo::Offset(Offset::new(2)), false).await.unwrap();
     assert_eq!((seek.discards_dead_letters, node.dead_letters().await.len()), (6, 2));

@@ -165,7 +165,7 @@ impl Calls {
             calls.push(Call { tasks: tasks.clone(), started: Instant::now(), ended: None });
             calls.len() - 1
         };
-        if 0 < sleep_ms {
+        if sleep_ms > 0 {
             sleep(sleep_ms.millis()).await;
         }
         let mut state = self.state();
@@ -209,7 +209,8 @@ impl Calls {
 
     /// The keys of which an event has first succeeded after a later one, or with an earlier one missing.
     fn keys_out_of_order(&self) -> BTreeSet<String> {
-        let (mut next_by_key, mut wrong) = (BTreeMap::new(), BTreeSet::new());
+        let mut next_by_key = BTreeMap::new();
+        let mut wrong = BTreeSet::new();
         for (key, number) in &self.state().done {
             let next = next_by_key.entry(key.clone()).or_insert(0);
             if *next < *number {

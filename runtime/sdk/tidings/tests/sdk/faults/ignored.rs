@@ -91,7 +91,7 @@ async fn ignored_events_count_neither_as_handled_nor_in_handler_times() {
     let is_near = |rate: f64, expected: f64| (rate / expected - 1.0).abs() < 0.25;
     for node in cluster.running() {
         let group = billing(node).await;
-        assert!(200.0 <= group.handler_ms.unwrap().p50, "{group:?}");
+        assert!(group.handler_ms.unwrap().p50 >= 200.0, "{group:?}");
         assert!(is_near(group.handled_per_second, 1.0), "{group:?}");
         assert!(is_near(group.ignored_per_second, 10.0), "{group:?}");
         let handled = node.admin().history().totals.handled;
@@ -125,5 +125,5 @@ async fn skipped_events_have_their_own_rate() {
     tokio::time::sleep(2.secs()).await;
     let group = billing(&node).await;
     assert_eq!((group.handled_per_second, group.handler_ms), (0.0, None));
-    assert!(0.0 < group.skipped_per_second, "{group:?}");
+    assert!(group.skipped_per_second > 0.0, "{group:?}");
 }

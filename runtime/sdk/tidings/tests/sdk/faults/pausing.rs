@@ -120,7 +120,8 @@ async fn seek_moves_the_group_position() {
         journal.all().into_iter().skip(n_seen).map(|seen| seen.1).collect()
     };
     let node = TestNode::start(picky(&journal)).await;
-    let (name, doses) = (group("picky"), TopicName::new("doses").unwrap());
+    let name = group("picky");
+    let doses = TopicName::new("doses").unwrap();
     let started_ms = node.handle().wall_ms();
     for number in [0, 2, 666, 4, 6] {
         node.publish(dose("ann", number)).await;
@@ -187,7 +188,8 @@ impl Slow {
 #[tokio::test(start_paused = true)]
 async fn seek_waits_for_running_handlers() {
     let node = TestNode::start(|| Slow).await;
-    let (name, doses) = (group("slow"), TopicName::new("doses").unwrap());
+    let name = group("slow");
+    let doses = TopicName::new("doses").unwrap();
     node.publish(dose("ann", 30)).await;
     sleep(1.secs()).await;
     let refused = node.admin().seek(&name, &doses, SeekTo::Start, false).await;
@@ -232,9 +234,10 @@ impl Service for Dependent {
 impl Dependent {
     async fn dose(&mut self, dose: Dose, cx: &mut Cx) -> Handled {
         self.journal.note(&dose, cx);
-        match IS_DOWN.load(Ordering::Relaxed) {
-            true => Err(Failure::retryable("connection refused")),
-            false => Ok(()),
+        if IS_DOWN.load(Ordering::Relaxed) {
+            Err(Failure::retryable("connection refused"))
+        } else {
+            Ok(())
         }
     }
 }

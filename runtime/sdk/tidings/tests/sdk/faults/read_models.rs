@@ -29,7 +29,8 @@ struct Shop {
 
 impl Shop {
     fn services(&self) -> TestNodeBuilder {
-        let (for_prices, for_carts) = (self.clone(), self.clone());
+        let for_prices = self.clone();
+        let for_carts = self.clone();
         TestNode::builder()
             .service(move || Carts(for_carts.clone()))
             .service(move || Prices(for_prices.clone()))

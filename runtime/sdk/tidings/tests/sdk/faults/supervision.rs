@@ -77,8 +77,10 @@ impl Connected {
 /// queued.
 #[tokio::test(start_paused = true)]
 async fn crashed_task_restarts_the_workers_after_it_without_failed_attempts() {
-    let (journal, n_created) = (Journal::default(), std::sync::Arc::new(AtomicU32::new(0)));
-    let (for_workers, created) = (journal.clone(), n_created.clone());
+    let journal = Journal::default();
+    let n_created = std::sync::Arc::new(AtomicU32::new(0));
+    let for_workers = journal.clone();
+    let created = n_created.clone();
     let connected = move || {
         created.fetch_add(1, Ordering::Relaxed);
         Connected { journal: for_workers.clone() }

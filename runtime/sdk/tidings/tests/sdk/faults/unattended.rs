@@ -48,7 +48,8 @@ async fn an_operators_dead_letter_unblocks_its_key() {
     journal.until(|seen| seen.1 == 13 && seen.2 == 3).await;
     assert_eq!(journal.attempts("ann", 14), [0; 0], "the key is blocked");
 
-    let (group, topic) = (GroupName::new("stuck").unwrap(), TopicName::new("doses").unwrap());
+    let group = GroupName::new("stuck").unwrap();
+    let topic = TopicName::new("doses").unwrap();
     let give_up = async |offset| {
         let offset = Offset::new(offset);
         node.admin().add_dead_letter(&group, &topic, offset.into(), "customer has left").await

@@ -155,7 +155,7 @@ async fn a_cycle_across_groups_is_a_problem_and_repeating_timers_are_not() {
     assert_eq!(groups, ["player", "wall"].into());
     assert!(cycles.iter().all(|it| it.detail.contains(r#"the key "rally""#)), "{cycles:?}");
     let pongs = node.published::<Pong>().await;
-    assert!(28 < pongs.iter().filter(|pong| pong.mode == "rally").count(), "the cycle was cut");
+    assert!(pongs.iter().filter(|pong| pong.mode == "rally").count() > 28, "the cycle was cut");
 
     node.admin().pause(&GroupName::new("wall").unwrap()).await.unwrap();
     sleep(70.secs()).await;

@@ -253,7 +253,7 @@ mod slow {
             assert_eq!(found(leader, "ann").await, NOTHING);
             assert_eq!(totals(leader).await.n_bytes, 0);
         }
-        assert!(0 < n_interrupted);
+        assert!(n_interrupted > 0);
     }
 
     /// The text of a panic stands for a quoted event. The instance keeps its own copy, and reports it every second.
@@ -265,9 +265,10 @@ mod slow {
                 if is_instance { TestNode::builder() } else { accounts() }.start_cluster(3).await;
             let credential =
                 cluster.create_credential("accounts", &["accounts=commands"], &[]).await;
-            let _instance = match is_instance {
-                true => Some(cluster.start_instance(&credential, accounts()).await.unwrap()),
-                false => None,
+            let _instance = if is_instance {
+                Some(cluster.start_instance(&credential, accounts()).await.unwrap())
+            } else {
+                None
             };
             let is_shown = async || {
                 let mut shown = String::new();

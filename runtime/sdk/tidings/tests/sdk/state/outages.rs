@@ -73,7 +73,7 @@ async fn timers_that_succeed_do_not_use_up_the_attempts_of_other_timers() {
         sleep(4.secs()).await;
         assert_eq!(node.dead_letters().await.len(), 0);
         for number in 0..55 {
-            assert!(Some(1) < node.state::<Clocks>(number).await, "the timer of {number} goes on");
+            assert!(node.state::<Clocks>(number).await > Some(1), "the timer of {number} goes on");
         }
     }
 }
@@ -87,7 +87,7 @@ async fn timers_go_on_beside_a_broken_node() {
     }
     sleep(8.secs()).await;
     for number in 0..30 {
-        assert!(Some(5) < cluster.state::<Clocks>(number).await, "the timer of {number} goes on");
+        assert!(cluster.state::<Clocks>(number).await > Some(5), "the timer of {number} goes on");
     }
     let problems = cluster.node(1).admin().status().await.expect("the node answers").problems;
     let titles: Vec<_> = problems.iter().map(|problem| problem.title.as_str()).collect();

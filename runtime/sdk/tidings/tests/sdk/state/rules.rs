@@ -18,7 +18,8 @@ use super::{Accounts, Counted, Step, Told, accounts, edit, group, lines, note, t
 async fn only_successes_change_the_state() {
     let node = accounts().start().await;
     let endings = [Step::FailBefore(3), Step::PanicBefore(2), Step::Fatal, Step::Skip];
-    let (mut events, mut expected) = (Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut expected = Vec::new();
     for number in 0..400 {
         let ending = endings.get(number % 37).cloned();
         if !matches!(ending, Some(Step::Fatal | Step::Skip)) {

@@ -123,7 +123,8 @@ async fn copy_of_a_timer_in_another_topic_does_not_fire_it() {
     let rows = node.handle().store().get(Table::State(id.unwrap()), &["ann".into()]).unwrap().value;
     for pending in Row::parse(rows[0].clone().unwrap()).unwrap().timers {
         let copy = FiredTimer::new(pending, b"ann");
-        let (event_type, payload) = (copy.event_type(), &serde_json::to_vec(&copy).unwrap());
+        let event_type = copy.event_type();
+        let payload = &serde_json::to_vec(&copy).unwrap();
         let event = RawEvent { id: None, event_type, key: "ann", headers: &[], payload };
         node.publisher().publish_raw("commands", &event).await.unwrap();
     }

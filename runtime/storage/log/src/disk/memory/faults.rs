@@ -49,7 +49,9 @@ impl Fault {
 
     /// The next call of any kind fails, once; reads do not count.
     pub fn on_change() -> Self {
-        let (path, range, kind) = (String::new(), 0..u64::MAX, io::ErrorKind::Other);
+        let path = String::new();
+        let range = 0..u64::MAX;
+        let kind = io::ErrorKind::Other;
         Self { call: None, path, range, skipped: 0, times: 1, kept: 0, kind }
     }
 

@@ -85,7 +85,8 @@ impl File for MemoryFile {
         if let Some(watch) = self.state.observer()
             && result.is_ok()
         {
-            let (path, mut at) = (self.inode.path(), at);
+            let path = self.inode.path();
+            let mut at = at;
             for part in &*parts {
                 watch.wrote(&path, at, part);
                 at += part.len() as u64;

@@ -162,7 +162,8 @@ impl Pages {
         if len < self.len {
             self.cut(len);
         }
-        (self.len, self.durable_len) = (len, durable_len);
+        self.len = len;
+        self.durable_len = durable_len;
     }
 
     /// Ends the file here, durably.

@@ -203,7 +203,8 @@ fn replaced_voter_is_not_needed_any_more() {
         let mut world = loaded_world(seed, 4, &[1, 2, 3]);
         assert_eq!(change(&mut world, 901, &[(MembershipStep::Learner, 4)]), Some(true));
         let leader = world.leader().unwrap();
-        let (dead, next) = ((leader + 1) % 3, (leader + 2) % 3);
+        let dead = (leader + 1) % 3;
+        let next = (leader + 2) % 3;
         world.crash(dead);
         world.run_for(500 * MS);
         let gone = NodeId::new(dead as u32 + 1);
@@ -231,7 +232,8 @@ fn learner_gets_no_vote_before_it_has_the_log() {
     assert_eq!(change(&mut world, 901, &[(MembershipStep::Learner, 4)]), Some(true));
     stop_publishing(&mut world);
     cut_off(&mut world, 3);
-    let (leader, producer) = (world.leader().unwrap(), world.clients[0].producer);
+    let leader = world.leader().unwrap();
+    let producer = world.clients[0].producer;
     let payload = [b'a'; 10_000];
     for sequence in world.clients[0].sequence..world.clients[0].sequence + 100 {
         let token = Token::new(1_000_000 + sequence);
@@ -240,7 +242,8 @@ fn learner_gets_no_vote_before_it_has_the_log() {
         world.run_for(20 * MS);
     }
     world.cuts.clear();
-    let (learner, gone) = (NodeId::new(4), NodeId::new((leader as u32 + 1) % 3 + 1));
+    let learner = NodeId::new(4);
+    let gone = NodeId::new((leader as u32 + 1) % 3 + 1);
     let lagging = |world: &World| {
         let members = world.replica(leader).member_statuses().into_iter();
         members.filter(|it| !it.is_caught_up).map(|it| it.node).collect::<Vec<_>>()
@@ -255,7 +258,7 @@ fn learner_gets_no_vote_before_it_has_the_log() {
             assert_eq!(removal, Err(RemovalRefused::NotCaughtUp(learner)));
             assert_eq!(lagging(&world), [learner]);
         } else if removal.is_ok() {
-            assert!(100 < n_lacking, "{n_lacking}");
+            assert!(n_lacking > 100, "{n_lacking}");
             world.run_for(200 * MS);
             return assert_eq!(lagging(&world), []);
         }
@@ -271,7 +274,8 @@ fn wiped_node_does_not_vote() {
         for known_voters in [vec![1, 2, 3], vec![], vec![1, 3]] {
             let mut world = loaded_world(seed, 3, &[1, 2, 3]);
             let leader = world.leader().unwrap();
-            let (lags, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
+            let lags = (leader + 1) % 3;
+            let wiped = (leader + 2) % 3;
             cut_off(&mut world, lags);
             world.run_for(500 * MS);
             stop_publishing(&mut world);
@@ -370,7 +374,8 @@ fn transfer_hands_leadership_over() {
         world.run_for(500 * MS);
         world.step(successor, Input::TransferLeadership { to: NodeId::new(old as u32 + 1) });
         world.run_for(3_000 * MS);
-        let (before, now) = (n_results(&world), world.now());
+        let before = n_results(&world);
+        let now = world.now();
         assert_eq!(world.leader(), Some(successor), "seed {seed}");
         assert!(world.replica(successor).has_leader_lease(now), "seed {seed}: there was no offer");
         world.run_for(1_000 * MS);
@@ -385,7 +390,8 @@ fn transfer_hands_leadership_over() {
 #[test]
 fn leader_has_a_lease_on_a_calm_network() {
     let mut world = loaded_world(3, 3, &[1, 2, 3]);
-    let (before, mut n_leases) = (world.n_leases, 0);
+    let before = world.n_leases;
+    let mut n_leases = 0;
     for _ in 0..100 {
         world.run_for(37 * MS);
         n_leases += world.lease_holders().count();

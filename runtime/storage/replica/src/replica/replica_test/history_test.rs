@@ -35,7 +35,8 @@ fn crash_with_flipped_bit(world: &mut World, idx: usize) {
     let index = world.replica(idx).status().last_index;
     let entry = world.replica(idx).reader().read_entries(index, 1).unwrap().remove(0);
     world.crash_after(idx, 0);
-    let (disk, path) = (&world.nodes[idx].disk, "log/0000000000000000.seg");
+    let disk = &world.nodes[idx].disk;
+    let path = "log/0000000000000000.seg";
     let bytes = disk.bytes(path).unwrap();
     let at = bytes.windows(entry.data.len()).position(|window| *window == entry.data).unwrap();
     assert!(disk.flip(path, 8 * (at + FrameHeader::frame_bytes(0)) as u64));
@@ -197,7 +198,8 @@ fn forked_world(seed: u64, n_old: usize, n_new: usize) -> (World, usize) {
 }
 
 fn assert_only_halted(world: &World, node: usize) {
-    let (seed, halted) = (world.seed, &world.damages);
+    let seed = world.seed;
+    let halted = &world.damages;
     let is_forked = matches!(**halted, [(idx, Damage::Forked { .. })] if idx == node);
     assert!(is_forked, "seed {seed}: {halted:?}");
     assert!(world.leader().is_some(), "seed {seed}");
@@ -226,7 +228,8 @@ fn snapshot_does_not_replace_another_history() {
         purge(&mut world);
         // Otherwise the leader finds the fork in the node's replies, before it sends the snapshot.
         let leader = world.leader().unwrap();
-        let (state, mut out) = (world.replica(leader).status(), Vec::new());
+        let state = world.replica(leader).status();
+        let mut out = Vec::new();
         let index = world.newest_checkpoint;
         let file = checkpoint::read_part(&world.nodes[leader].disk, index, 0, 1 << 20);
         let (file, total) = file.unwrap().unwrap();
@@ -235,7 +238,9 @@ fn snapshot_does_not_replace_another_history() {
         for (part, at) in file.chunks(1_000).zip((0..).step_by(1_000)) {
             let bytes = Bytes::copy_from_slice(part);
             let payload = SnapshotPayload::Part { total, acked: 0, bytes, is_voter: true };
-            let (from, to, term) = (id(leader), id(newest), state.term.get());
+            let from = id(leader);
+            let to = id(newest);
+            let term = state.term.get();
             let position = (index, state.term);
             let bytes =
                 snapshot_wire::encode(&SnapshotMessage { from, to, term, position, at, payload });
@@ -289,7 +294,8 @@ fn copy_of_a_lone_voter_does_not_overrule_its_cluster() {
         (0..3).for_each(|idx| world.crash(idx));
         world.nodes[0].disk = copies.swap_remove(n_learners);
         world.run_for(100 * MS);
-        (world.may_halt, world.leaders) = (true, BTreeMap::new());
+        world.may_halt = true;
+        world.leaders = BTreeMap::new();
         // The third node is late, so that the first two meet alone.
         [0, 1].into_iter().for_each(|idx| world.start(idx));
         world.run_for(3_000 * MS);
@@ -307,7 +313,8 @@ fn copy_of_a_lone_voter_does_not_overrule_its_cluster() {
 fn nodes_with_different_first_voters_elect_no_leader() {
     let mut world = World::new(1, 3, &[1, 2, 3]);
     world.crash(2);
-    (world.nodes[2].disk, world.nodes[2].voters) = (MemoryDisk::new(), vec![1, 2, 3, 4, 5]);
+    world.nodes[2].disk = MemoryDisk::new();
+    world.nodes[2].voters = vec![1, 2, 3, 4, 5];
     world.start(2);
     world.run_for(5_000 * MS);
     assert_eq!(world.leader(), None);

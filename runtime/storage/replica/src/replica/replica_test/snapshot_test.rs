@@ -47,7 +47,8 @@ fn purged_world(seed: u64) -> World {
 /// other nodes. Meanwhile publishers continue, and the leader purges again and again.
 #[test]
 fn new_node_gets_a_snapshot_under_load_and_purges() {
-    let (mut n_restored, mut n_parts) = (0, 0);
+    let mut n_restored = 0;
+    let mut n_parts = 0;
     for seed in seeds(5) {
         let mut world = purged_world(seed);
         world.purges = true;
@@ -99,7 +100,8 @@ fn stale_snapshot_changes_nothing() {
         stop_publishing(&mut world);
         world.run_for(1_000 * MS);
         check(&world, &[0, 1, 2, 3]);
-        let (n_restored, applied) = (world.n_restored, world.replica(3).state().applied());
+        let n_restored = world.n_restored;
+        let applied = world.replica(3).state().applied();
         let parts = std::mem::take(&mut world.parts);
         assert!(parts.len() > 20, "seed {seed}");
         for (from, to, bytes) in parts.iter().rev().chain(&parts) {
@@ -121,7 +123,8 @@ fn snapshot_of_a_known_entry_commits_it() {
         world.is_reliable = true;
         world.run_for(2_000 * MS);
         let leader = world.leader().unwrap();
-        let (behind, third) = ((leader + 1) % 3, (leader + 2) % 3);
+        let behind = (leader + 1) % 3;
+        let third = (leader + 2) % 3;
         let last = |world: &World, idx: usize| world.replica(idx).status().last_index;
         world.step(leader, Input::Propose(vec![create_topic(Token::new(1))]));
         world.run_for(500 * MS);
@@ -162,7 +165,8 @@ fn snapshot_without_voters_is_installed() {
         let mut world = World::new(seed, 5, &[1, 2, 3]);
         for idx in [3, 4] {
             world.crash(idx);
-            (world.nodes[idx].disk, world.nodes[idx].voters) = (MemoryDisk::new(), Vec::new());
+            world.nodes[idx].disk = MemoryDisk::new();
+            world.nodes[idx].voters = Vec::new();
             world.start(idx);
         }
         world.run_for(3_000 * MS);
@@ -202,14 +206,16 @@ fn with_archived_events(seed: u64) -> (World, [usize; 3]) {
     world.is_reliable = true;
     world.run_for(2_000 * MS);
     let leader = world.leader().unwrap();
-    let (behind, lost) = ((leader + 1) % 3, (leader + 2) % 3);
+    let behind = (leader + 1) % 3;
+    let lost = (leader + 2) % 3;
     world.crash(behind);
     world.after(0, SimEvent::Publish(0));
     world.run_for(2_000 * MS);
     stop_publishing(&mut world);
     // The purge can remove the events from the log only together with their segment.
     let consensus = &mut world.nodes[leader].running.as_mut().unwrap().replica.consensus;
-    let (roll, mut out) = (consensus.log_mut().roll(), Vec::new());
+    let roll = consensus.log_mut().roll();
+    let mut out = Vec::new();
     consensus.write(roll, &mut out);
     world.take(leader, out);
     purge(&mut world);

@@ -20,7 +20,8 @@ fn world_with_topic(n_nodes: u32, voters: &[u32]) -> (World, usize) {
 /// Schedules one event for each number, and so writes rows. The number is also the token.
 fn schedule(world: &mut World, numbers: std::ops::Range<u64>) {
     for number in numbers {
-        let (mut records, id) = (RecordsBuilder::with_capacity(0), number.to_string());
+        let mut records = RecordsBuilder::with_capacity(0);
+        let id = number.to_string();
         // Later events get keys all over the table.
         let time_ms = u64::MAX - number * 7 % 31;
         records.push(&NewEvent {
@@ -93,7 +94,8 @@ fn start_from_an_older_checkpoint_has_the_same_rows_and_start_without_the_file_i
         world.run_for(100 * MS);
     }
     schedule(&mut world, 120..121);
-    let (expected, disk) = (rows(&world, 0), world.nodes[0].disk.clone());
+    let expected = rows(&world, 0);
+    let disk = world.nodes[0].disk.clone();
     world.crash(0);
     disk.lose(&format!("ckpt/0/{}", disk.list("ckpt/0").unwrap()[1]));
     world.start(0);
@@ -117,7 +119,8 @@ fn leader_whose_store_is_ahead_of_its_log_halts() {
     old_copy.put(STORE_PATH, 0, &world.nodes[0].disk.bytes(STORE_PATH).unwrap());
     let checked = check_directory(tidings_log::open_read_only(Arc::new(old_copy.clone())).unwrap());
     assert!(matches!(checked, Err(OpenError::Damaged(Damage::StoreAhead { .. }))), "{checked:?}");
-    (world.nodes[0].disk, world.may_halt) = (old_copy, true);
+    world.nodes[0].disk = old_copy;
+    world.may_halt = true;
     world.start(0);
     world.run_for(100 * MS);
     assert!(matches!(world.damages[..], [(0, Damage::StoreAhead { .. })]), "{:?}", world.damages);

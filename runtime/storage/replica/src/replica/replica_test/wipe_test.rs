@@ -10,8 +10,9 @@ const SECRET: &str = "the address of a customer";
 const MINUTE: u64 = 60_000 * MS;
 
 fn event(key: &str, payload: &str) -> Proposal {
-    let (mut records, key, payload) =
-        (RecordsBuilder::with_capacity(0), key.as_bytes(), payload.as_bytes());
+    let mut records = RecordsBuilder::with_capacity(0);
+    let key = key.as_bytes();
+    let payload = payload.as_bytes();
     records.push(&NewEvent { id: "1", kind: "t.v1", key, time_ms: 1, headers: b"", payload });
     let body = records.finish(TOPIC, ProducerId::NONE, Sequence::new(0));
     Proposal { token: Token::new(1), kind: SectionKind::Records, body, may_wait: false }
@@ -143,7 +144,8 @@ fn old_copy_of_a_directory_wipes_again_or_halts() {
         world.run_for(3_000 * MS);
         skip(&mut world, n_days * 24 * 60 * MINUTE);
         (0..3).for_each(|idx| world.crash(idx));
-        (world.nodes[0].disk, world.may_halt) = (old_copy, is_forgotten);
+        world.nodes[0].disk = old_copy;
+        world.may_halt = is_forgotten;
         (0..3).for_each(|idx| world.start(idx));
         world.run_for(6_000 * MS);
         if is_forgotten {
@@ -159,7 +161,8 @@ fn old_copy_of_a_directory_wipes_again_or_halts() {
 #[test]
 fn wipe_on_a_full_disk_does_not_stop_delivery() {
     let mut world = world_with_secret(&[1]);
-    let (disk, reader) = (world.nodes[0].disk.clone(), world.replica(0).reader());
+    let disk = world.nodes[0].disk.clone();
+    let reader = world.replica(0).reader();
     disk.set_free_bytes(0);
     (0..5).for_each(|_| propose(&mut world, event("bob", &"x".repeat(60_000))));
     erase(&mut world, true);

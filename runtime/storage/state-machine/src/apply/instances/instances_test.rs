@@ -10,7 +10,8 @@ use tidings_types::offset::Offset;
 use super::*;
 
 fn run(state: &mut StateMachine, command: Command) -> Result<CommandReply, Refused> {
-    let (mut builder, mut effects) = (EntryBuilder::with_capacity(0), Vec::new());
+    let mut builder = EntryBuilder::with_capacity(0);
+    let mut effects = Vec::new();
     builder.push(SectionKind::Command, &command.encode());
     let data = builder.finish(NodeId::new(1), 0, 0);
     state.apply(state.applied().next(), &data, &mut effects).unwrap();
@@ -33,7 +34,8 @@ fn change(change: CredentialChange) -> Command {
 }
 
 fn with_credential() -> StateMachine {
-    let (mut state, permissions) = (StateMachine::new(), Permissions::default());
+    let mut state = StateMachine::new();
+    let permissions = Permissions::default();
     let credential = Credential::new(permissions, verifier(1), 0);
     run(&mut state, change(CredentialChange::Create(Box::new(credential)))).unwrap();
     state
@@ -52,7 +54,8 @@ fn create_group(
     name: &str,
     start: GroupStart,
 ) -> Result<GroupId, Refused> {
-    let (name, topics) = (GroupName::new(name).unwrap(), vec![TopicName::new("orders").unwrap()]);
+    let name = GroupName::new(name).unwrap();
+    let topics = vec![TopicName::new("orders").unwrap()];
     let types = DeclaredTypes::default();
     match run(state, Command::CreateGroup { name, topics, start, types })? {
         CommandReply::Group(group) => Ok(group),
@@ -106,7 +109,8 @@ fn a_group_that_needs_the_whole_history_is_refused_after_a_purge() {
     let mut state = StateMachine::new();
     let group = create_group(&mut state, "old", GroupStart::Beginning).unwrap();
     let name = TopicName::new("orders").unwrap();
-    let (topic, start) = (state.topic_id(&name).unwrap(), Offset::new(3));
+    let topic = state.topic_id(&name).unwrap();
+    let start = Offset::new(3);
     state.topics.assign_offsets(topic, 3, (99, 99), state.ts_ms);
     state.topics.move_start(topic, start);
     assert_eq!(create_group(&mut state, "old", GroupStart::Beginning), Ok(group));

@@ -131,7 +131,8 @@ impl Model {
         let events: Vec<_> =
             (0..n_events).map(|i| (op + i, self.below(KEYS as usize) as u64)).collect();
         self.next_event += n_events;
-        let (publisher, place) = (self.below(2) as u32, Some(op));
+        let publisher = self.below(2) as u32;
+        let place = Some(op);
         let call =
             HistoryEvent::Publish { op, publisher, events: events.clone(), topic: TOPIC, place };
         self.seen.push(call);
@@ -180,7 +181,8 @@ impl Model {
     fn start(&mut self, group: u32) {
         let mut is_busy = [false; KEYS as usize];
         for offset in 0..self.log.len() {
-            let ((event, key), mail) = (self.log[offset], self.mail[&group][offset]);
+            let (event, key) = self.log[offset];
+            let mail = self.mail[&group][offset];
             let (node, epoch) = self.owner[&(group, key)];
             let is_open = matches!(
                 mail.state,
@@ -253,7 +255,8 @@ impl Model {
             mail.n_failed += u32::from(outcome != HandlerOutcome::Done);
             self.applied += 1;
             if outcome != HandlerOutcome::Again {
-                let (first, is_dead) = (offset as u64, outcome == HandlerOutcome::Dead);
+                let first = offset as u64;
+                let is_dead = outcome == HandlerOutcome::Dead;
                 self.seen.push(HistoryEvent::Settled {
                     group,
                     topic: TOPIC,
@@ -275,7 +278,8 @@ impl Model {
     }
 
     fn tell(&mut self) {
-        let (term, at) = (self.term, self.applied);
+        let term = self.term;
+        let at = self.applied;
         for node in NODES.into_iter().filter(|node| self.is_up[node]) {
             let leads = node == self.leader;
             self.seen.push(HistoryEvent::Status {
@@ -342,7 +346,9 @@ impl Model {
     }
 
     fn fault(&mut self, what: &str, node: u32) {
-        let (what, node, installed) = (what.to_owned(), Some(node), Installed::Yes);
+        let what = what.to_owned();
+        let node = Some(node);
+        let installed = Installed::Yes;
         self.seen.push(HistoryEvent::Fault { what, node, installed });
     }
 
@@ -370,7 +376,8 @@ impl Model {
         let target = NODES.into_iter().find(|node| *node != from && self.is_up[node]);
         for ((group, _), (node, epoch)) in &mut self.owner {
             if *group == of_group && *node == from {
-                (*node, *epoch) = (target.expect("two nodes are up"), *epoch + 1);
+                *node = target.expect("two nodes are up");
+                *epoch = *epoch + 1;
             }
         }
     }
@@ -416,7 +423,9 @@ impl Model {
             self.tell_floor(group);
             for (offset, mail) in self.mail[&group].iter().enumerate() {
                 let State::Dead { is_fatal } = mail.state else { continue };
-                let (event, attempts, offset) = (self.log[offset].0, mail.n_failed, offset as u64);
+                let event = self.log[offset].0;
+                let attempts = mail.n_failed;
+                let offset = offset as u64;
                 let topic = TOPIC;
                 self.seen.push(HistoryEvent::DeadLetter {
                     group,
@@ -431,7 +440,9 @@ impl Model {
         self.tell();
         for node in NODES {
             for (offset, (event, _)) in self.log.iter().enumerate() {
-                let (offset, event, is_whole) = (offset as u64, *event, true);
+                let offset = offset as u64;
+                let event = *event;
+                let is_whole = true;
                 self.seen.push(HistoryEvent::Read { node, topic: TOPIC, offset, event, is_whole });
             }
             let end = self.log.len() as u64;

@@ -46,15 +46,14 @@ pub(super) async fn run(
     mut request: SelectionRequest,
     rate: Option<u32>,
 ) -> Result<u32, CliError> {
-    let (client, output) = (context.client()?, &context.output);
+    let client = context.client()?;
+    let output = &context.output;
     if request.dry_run {
         return count(&client, target, request).await;
     }
     // Only the progress bar needs the number.
-    let n_all = match output.is_for_people() {
-        true => count(&client, target, request.clone()).await?,
-        false => 0,
-    };
+    let n_all =
+        if output.is_for_people() { count(&client, target, request.clone()).await? } else { 0 };
     let mut ticks = rate.map(|rate| {
         let n_each = (rate / 10).max(1);
         request.limit = NonZeroU32::new(n_each);
@@ -63,7 +62,8 @@ pub(super) async fn run(
         ticks
     });
     let bar = progress::bar(output, n_all.into(), "events");
-    let (mut n_done, mut has_waited) = (0, false);
+    let mut n_done = 0;
+    let mut has_waited = false;
     loop {
         if let Some(ticks) = &mut ticks {
             ticks.tick().await;

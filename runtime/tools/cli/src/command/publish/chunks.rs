@@ -37,7 +37,8 @@ impl<'a> Chunks<'a> {
 
     /// The next request; `None` at the end of the file.
     pub(super) fn next(&mut self) -> Result<Option<Chunk>, CliError> {
-        let (mut body, mut lines) = (String::new(), Vec::new());
+        let mut body = String::new();
+        let mut lines = Vec::new();
         while lines.len() < LINES_MAX {
             let Some(line) = self.full_line()? else { break };
             if !body.is_empty() && body.len() + line.len() > REQUEST_BYTES_MAX {

@@ -111,7 +111,7 @@ fn audit_together(name: &str, all: &[Books]) -> Audit {
             audit.accounts += 1;
             audit.total_cents += account.total_cents();
         }
-        if 0 < books.n_dead_letters {
+        if books.n_dead_letters > 0 {
             audit.violate(Rule::NoDeadLetter, format!("{} are dead letters", books.n_dead_letters));
         }
     }
@@ -389,7 +389,8 @@ mod tests {
             let audit = audit_cells(&[cell(0, payer), cell(1, payee)]);
             (audit.crossed.unwrap(), audit.found.into_keys().collect::<Vec<_>>())
         };
-        let (both, wrong_money) = ([DEBIT, credit], vec![Rule::Total, Rule::EmittedOnce]);
+        let both = [DEBIT, credit];
+        let wrong_money = vec![Rule::Total, Rule::EmittedOnce];
         assert_eq!(found(&both, &both), (1, vec![]));
         assert_eq!(found(&both, &[DEBIT, credit, credit]).1, wrong_money);
         assert_eq!(found(&both, &[DEBIT]), (0, wrong_money));

@@ -45,7 +45,8 @@ impl Auditor {
         all: &mut [Self],
         addresses: watch::Receiver<Vec<Address>>,
     ) -> Infallible {
-        let (mut turns, mut n_polls) = (vec![0_usize; all.len()], 0_u64);
+        let mut turns = vec![0_usize; all.len()];
+        let mut n_polls = 0_u64;
         loop {
             let nodes = addresses.borrow().clone();
             let cells = nodes.chunks(nodes.len() / all.len());
@@ -77,13 +78,15 @@ impl Auditor {
     pub(super) async fn close(&mut self, nodes: &[(String, u16)]) -> Result<(), NoAnswer> {
         let &(_, port) = nodes.first().ok_or("no node runs")?;
         sleep(Duration::from_millis(HOLD_MS_MAX)).await;
-        let (mut progress, mut progress_at) = ((0, 0), Instant::now());
+        let mut progress = (0, 0);
+        let mut progress_at = Instant::now();
         loop {
-            let is_last_try = PATIENCE < progress_at.elapsed();
+            let is_last_try = progress_at.elapsed() > PATIENCE;
             match self.try_close(port, nodes, is_last_try).await {
                 Ok(None) => return Ok(()),
                 Ok(Some(lag)) if progress != (self.books.log.len(), lag) => {
-                    (progress, progress_at) = ((self.books.log.len(), lag), Instant::now());
+                    progress = (self.books.log.len(), lag);
+                    progress_at = Instant::now();
                 }
                 result if is_last_try => return result.map(drop),
                 _ => {}
@@ -103,7 +106,7 @@ impl Auditor {
         let n_events = self.books.log.len();
         let group = self.at(port).call(ShowGroup::request(GROUP)).await?;
         self.books.n_dead_letters = group.dead_letters;
-        if 0 < group.lag && !is_last_try {
+        if group.lag > 0 && !is_last_try {
             return Ok(Some(group.lag));
         }
         for (name, port) in nodes {
@@ -126,7 +129,8 @@ impl Auditor {
         loop {
             let from = self.books.log.len();
             let page = ReadEvents::request(TOPIC, &PageQuery::forwards(from as u64, PAGE_EVENTS));
-            let (events, seen_ms) = (self.at(port).call(page).await?.events, wall_ms());
+            let events = self.at(port).call(page).await?.events;
+            let seen_ms = wall_ms();
             for (offset, event) in (from as u64..).zip(&events) {
                 let data = event.data.as_ref().filter(|_| event.offset == offset);
                 let data = data.ok_or_else(|| format!("offset {offset} has no posting"))?;

@@ -37,7 +37,8 @@ pub(super) fn flood(number: u64, receiver: &Cell, n_accounts: u32, n_ids: u32) -
         let lines = keys.zip((number << 40)..).take(n_events).map(|(key, transfer)| {
             let account = if kind == OTHER_TYPE { NOBODY } else { key };
             let data = Posting { account, transfer, action: Action::Capture };
-            let (id, key) = (format!("{kind}-{transfer}"), key.to_string());
+            let id = format!("{kind}-{transfer}");
+            let key = key.to_string();
             json!({ "id": id, "type": kind, "key": key, "data": data }).to_string() + "\n"
         });
         lines
@@ -46,8 +47,8 @@ pub(super) fn flood(number: u64, receiver: &Cell, n_accounts: u32, n_ids: u32) -
             .map(|it| it.concat())
             .collect::<Vec<String>>()
     };
-    let (burst, others) =
-        (batches(Posting::TYPE, BURST_EVENTS), batches(OTHER_TYPE, n_ids as usize));
+    let burst = batches(Posting::TYPE, BURST_EVENTS);
+    let others = batches(OTHER_TYPE, n_ids as usize);
     Flood { topic: Posting::TOPIC, burst, others }
 }
 
@@ -59,7 +60,8 @@ pub(super) async fn close(
 ) -> Result<(), NoAnswer> {
     let ports: Vec<u16> = cells.iter().filter_map(|nodes| Some(nodes.first()?.1)).collect();
     let n_events = |all: &[Auditor]| all.iter().map(|it| it.books.log.len()).sum::<usize>();
-    let (mut n_least, mut progress_at) = (u64::MAX, Instant::now());
+    let mut n_least = u64::MAX;
+    let mut progress_at = Instant::now();
     while progress_at.elapsed() < PATIENCE {
         match n_on_their_way(&ports).await {
             Some(0) => {
@@ -74,12 +76,16 @@ pub(super) async fn close(
                     auditor.count_repeats(*port).await;
                 }
                 if n_before < n_events(auditors) {
-                    (n_least, progress_at) = (u64::MAX, Instant::now());
+                    n_least = u64::MAX;
+                    progress_at = Instant::now();
                 } else if is_settled {
                     return Ok(());
                 }
             }
-            Some(n_left) if n_left < n_least => (n_least, progress_at) = (n_left, Instant::now()),
+            Some(n_left) if n_left < n_least => {
+                n_least = n_left;
+                progress_at = Instant::now();
+            }
             _ => {}
         }
         sleep(POLL_INTERVAL).await;

@@ -39,7 +39,8 @@ impl Restore {
         journal: &Journal,
         transfers: &Transfers,
     ) -> Result<Promised, NoAnswer> {
-        let (promised, mut n_tries) = (transfers.acknowledged(0), 1);
+        let promised = transfers.acknowledged(0);
+        let mut n_tries = 1;
         loop {
             let words = [servers(journal), "backup".into(), self.backups.clone().into()];
             match tidings(words).await {

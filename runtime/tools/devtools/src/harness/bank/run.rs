@@ -51,7 +51,8 @@ pub async fn run(
     screen: Screen<'_>,
     end: impl Future<Output = ()>,
 ) -> io::Result<(Vec<Books>, InconclusiveReasons)> {
-    let (history, mut books) = (plan.history.clone(), Vec::new());
+    let history = plan.history.clone();
+    let mut books = Vec::new();
     let logs = plan.system.processes.iter().map(|node| &node.command.log);
     let logs: Vec<_> = logs.chain(bank.restore.iter().map(|it| &it.command.log)).cloned().collect();
     let work = async |recorder: Recorder, doubts: &mut InconclusiveReasons| {
@@ -71,11 +72,13 @@ async fn all(
     books: &mut Vec<Books>,
 ) -> Result<(), NoAnswer> {
     recorder.record_first(HistoryEvent::Run(expected(&plan)));
-    let (workload, mut system) = (Arc::new(plan.workload), plan.system);
+    let workload = Arc::new(plan.workload);
+    let mut system = plan.system;
     if let Some((receiver, n_ids)) = bank.cells.get(1).zip(bank.n_ids) {
         system.floods = [1, 2].map(|it| cells::flood(it, receiver, bank.n_accounts, n_ids)).into();
     }
-    let (n_nodes, n_processes) = (system.n_nodes.into(), system.processes.len());
+    let n_nodes = system.n_nodes.into();
+    let n_processes = system.processes.len();
     let journal = Journal::new(n_nodes, n_processes, Arc::clone(&workload), recorder.clone());
     let mut nemesis = Nemesis::new(system, journal.clone(), recorder.clone(), false)?;
     let mut first = Inspector::new(1, Arc::clone(&workload), journal.clone(), recorder.clone());

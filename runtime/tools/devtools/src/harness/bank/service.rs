@@ -77,9 +77,11 @@ impl Bank {
 
     async fn timer(&mut self, account: &mut Account, timer: Timer, cx: &mut Cx) -> Handled {
         let ms = |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, millis);
-        let (due_ms, handled_ms) = (ms(timer.due()), ms(cx.now()));
+        let due_ms = ms(timer.due());
+        let handled_ms = ms(cx.now());
         let expiry = Expiry { n_before: account.n_events, due_ms, handled_ms };
-        let (number, transfer) = (timer.key().parse::<u32>(), timer.name().parse::<u64>());
+        let number = timer.key().parse::<u32>();
+        let transfer = timer.name().parse::<u64>();
         cx.emit(account.expire(number.fatal()?, transfer.fatal()?, expiry));
         fail_sometimes(cx)
     }

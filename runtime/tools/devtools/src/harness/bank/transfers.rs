@@ -74,7 +74,8 @@ impl Transfers {
     async fn publish(self, cell: usize, mut client: LoadClient, acks: watch::Sender<Acks>) {
         while let Some(op) = client.next(1).await {
             let posting = self.posting(op);
-            let (id, key) = (id_of(op), posting.account.to_string());
+            let id = id_of(op);
+            let key = posting.account.to_string();
             let body = json!({ "id": id, "type": Posting::TYPE, "key": key, "data": posting });
             let (first, sent_us) = loop {
                 let sent_us = now_us();

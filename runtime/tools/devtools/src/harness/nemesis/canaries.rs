@@ -73,7 +73,7 @@ impl Nemesis {
         let body =
             |dry_run| ForgetRequest { topic: Some(topic.clone()), kind: kind.clone(), dry_run };
         let n_events = client.call(ForgetType::request(group, &body(true))).await?.waiting_events;
-        if 0 < n_events {
+        if n_events > 0 {
             client.call(ForgetType::request(group, &body(false))).await?;
         }
         Ok(n_events)

@@ -44,7 +44,8 @@ impl Nemesis {
 
     /// Starts the dependencies that do not run, and waits until they are ready.
     pub(super) async fn start_dependencies(&mut self) -> Result<(), NodeFailure> {
-        let (client, deadline) = (self.client(), Instant::now() + READY_TIMEOUT);
+        let client = self.client();
+        let deadline = Instant::now() + READY_TIMEOUT;
         let mut starting = Vec::new();
         for dependency in self.dependencies.iter_mut().filter(|it| it.process.is_none()) {
             let process = NodeProcess::start_group(dependency.command.command()?)?;
@@ -71,9 +72,11 @@ impl Nemesis {
         turn: usize,
         down: Duration,
     ) -> Result<String, NodeFailure> {
-        let (began, idx) = (Instant::now(), turn % self.dependencies.len());
+        let began = Instant::now();
+        let idx = turn % self.dependencies.len();
         let victim = self.dependencies.get_mut(idx).expect("the index is a remainder");
-        let (name, process) = (victim.name.clone(), victim.process.take());
+        let name = victim.name.clone();
+        let process = victim.process.take();
         self.record_fault(None, format!("crash of {name}"));
         if let Some(mut process) = process {
             process.kill_tree().await?;

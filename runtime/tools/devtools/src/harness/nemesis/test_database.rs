@@ -46,7 +46,8 @@ impl Nemesis {
         }
         self.record_fault(None, OUTAGE.to_owned());
         self.fail_database(|_| Health::Down, lasts).await?;
-        let (ended, n_before) = (Instant::now(), self.n_succeeded());
+        let ended = Instant::now();
+        let n_before = self.n_succeeded();
         // On a busy machine, a single response seldom has news of all processes.
         let mut complete = BTreeSet::new();
         while ended.elapsed() < RESUME_TIMEOUT {

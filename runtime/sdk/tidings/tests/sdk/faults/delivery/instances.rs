@@ -181,7 +181,7 @@ async fn a_forbidden_publish_fails_for_good_and_a_forbidden_emit_waits_for_its_p
     assert_eq!(error.retry(), RetryClass::Never);
 
     platform.publish_round(0, 0).await;
-    until(|| 40 <= platform.calls.of("key").len()).await;
+    until(|| platform.calls.of("key").len() >= 40).await;
     assert!(platform.node().published::<NewTopic>().await.is_empty());
     platform.cluster.set_permissions(&platform.credential, &["jobs=jobs"], &["audit*"]).await;
     platform.cluster.wait_until_settled(GROUP).await;
@@ -195,12 +195,13 @@ async fn a_forbidden_publish_fails_for_good_and_a_forbidden_emit_waits_for_its_p
 async fn a_withdrawn_permission_applies_to_the_next_message() {
     let platform = Platform::new(&["audits", "jobs"]).await;
     let instance = platform.start::<Auditing>().await;
-    let (publisher, audit) = (instance.publisher(), NewTopic::from(Task::default()));
+    let publisher = instance.publisher();
+    let audit = NewTopic::from(Task::default());
     publisher.publish(&audit).await.unwrap();
     platform.cluster.set_permissions(&platform.credential, &["jobs=jobs"], &["jobs"]).await;
     assert_eq!(publisher.publish(&audit).await.unwrap_err().retry(), RetryClass::Never);
     publisher.publish(&Job::from(one_key("key", 1, 0).next().unwrap())).await.unwrap();
-    until(|| 2 <= platform.calls.of("key").len()).await;
+    until(|| platform.calls.of("key").len() >= 2).await;
     assert_eq!(platform.node().published::<NewTopic>().await.len(), 1);
 
     platform.cluster.set_permissions(&platform.credential, &[], &[]).await;
@@ -254,7 +255,8 @@ async fn a_revoked_credential_stops_its_instances_within_a_second() {
 
 #[tokio::test(start_paused = true)]
 async fn a_broadcast_service_starts_over_unless_it_has_a_data_directory() {
-    let (platform, dir) = (Platform::new(&["jobs"]).await, tempfile::tempdir().unwrap());
+    let platform = Platform::new(&["jobs"]).await;
+    let dir = tempfile::tempdir().unwrap();
     let durable = platform.credential.with_data_dir(dir.path());
     platform.publish_round(0, 100).await;
     for (credential, n_calls) in

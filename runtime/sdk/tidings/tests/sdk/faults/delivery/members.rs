@@ -111,7 +111,7 @@ async fn an_instance_that_is_broken_for_one_type_keeps_the_other_type() {
         platform.cluster.publish(NewType::from(other)).await;
     }
     assert_eq!(platform.n_dead_letters().await, 0);
-    assert!(30 < defect.n_passed.load(Relaxed));
+    assert!(defect.n_passed.load(Relaxed) > 30);
     assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
 }
 
@@ -260,7 +260,7 @@ mod slow {
         println!(
             "one broken instance of three: {n_dead} dead letters, {ratio:.3} times the rate of two"
         );
-        assert!(n_dead == 0 && 0.9 <= ratio);
+        assert!(n_dead == 0 && ratio >= 0.9);
         assert_eq!(platform.named_by("member_failing").await, [broken.name()]);
 
         defect.n_failed.store(0, Relaxed);
@@ -268,7 +268,7 @@ mod slow {
         assert!((1..=1 + took as usize).contains(&defect.n_failed.load(Relaxed)));
         defect.is_present.store(false, Relaxed);
         run("mended", 240).await;
-        assert!(40 < defect.n_passed.load(Relaxed), "it gets its share again");
+        assert!(defect.n_passed.load(Relaxed) > 40, "it gets its share again");
         assert!(platform.named_by("member_failing").await.is_empty());
     }
 }

@@ -55,7 +55,7 @@ async fn until_problems(node: &TestNode, expected: &[&str]) {
     let began = Instant::now();
     loop {
         let problems = node.admin().overview().await.expect("the node runs").problems;
-        let severe = problems.iter().filter(|it| 3 <= it.severity && it.kind != "failing");
+        let severe = problems.iter().filter(|it| it.severity >= 3 && it.kind != "failing");
         if severe.map(|it| it.title.as_str()).eq(expected.iter().copied()) {
             return;
         }
@@ -116,7 +116,8 @@ async fn escalation_ends_an_instance_after_its_limit() {
 #[tokio::test(start_paused = true)]
 async fn an_operators_restart_reaches_instances() {
     let (cluster, _instances) = start::<Querying>(&Calls::default(), Duration::ZERO).await;
-    let (admin, group) = (cluster.node(1).admin(), GroupName::new(GROUP).unwrap());
+    let admin = cluster.node(1).admin();
+    let group = GroupName::new(GROUP).unwrap();
     sleep(3.secs()).await;
     assert_eq!(admin.restart_service(&group).await.unwrap().nodes, ["i1", "i2", "i3"]);
     sleep(10.secs()).await;
@@ -125,7 +126,8 @@ async fn an_operators_restart_reaches_instances() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_whose_group_was_deleted_says_so_and_can_create_it_again() {
-    let (mut cluster, calls) = (TestNode::builder().start_cluster(3).await, Calls::default());
+    let mut cluster = TestNode::builder().start_cluster(3).await;
+    let calls = Calls::default();
     cluster.deploy(3, calls.service::<Plain>()).await;
     sleep(3.secs()).await;
     cluster.isolate(3);
@@ -143,7 +145,8 @@ async fn a_node_whose_group_was_deleted_says_so_and_can_create_it_again() {
 /// Otherwise the memory and the metrics of a node would grow with each group that has ever existed.
 #[tokio::test(start_paused = true)]
 async fn a_removed_group_leaves_no_metrics() {
-    let (mut cluster, calls) = (TestNode::builder().start_cluster(3).await, Calls::default());
+    let mut cluster = TestNode::builder().start_cluster(3).await;
+    let calls = Calls::default();
     let leader = cluster.leader().await;
     let member = leader % 3 + 1;
     cluster.deploy(member, calls.service::<Plain>()).await;

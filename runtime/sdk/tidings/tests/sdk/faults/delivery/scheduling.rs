@@ -51,7 +51,8 @@ async fn a_drain_gives_up_unstarted_events_and_repeats_nothing() {
     let tasks = (0..100).flat_map(|key| one_key(&format!("key{key}"), 4, 500).collect::<Vec<_>>());
     publish::<Job>(cluster.node(1), tasks).await;
     calls.until_done("key", 24).await;
-    let (leader, began) = (cluster.leader().await, Instant::now());
+    let leader = cluster.leader().await;
+    let began = Instant::now();
     cluster.stop(leader).await;
     assert!(began.elapsed() < 2.secs(), "{:?}", began.elapsed());
     calls.until_done("key", 400).await;

@@ -13,7 +13,8 @@ version!(Ignoring, |plan| {
 /// Gives an instance a backlog in which 50 right and 50 misplaced events alternate, so that they share
 /// batches. Returns the reasons of the dead letters.
 async fn dead_reasons<P: Version>() -> Vec<String> {
-    let (cluster, calls) = (TestNode::builder().start_cluster(1).await, Calls::default());
+    let cluster = TestNode::builder().start_cluster(1).await;
+    let calls = Calls::default();
     for number in 0..50 {
         let task = |key: &str| Task { key: format!("{key}-{number}"), ..Task::default() };
         cluster.publish(Job::from(task("right"))).await;
@@ -45,7 +46,8 @@ async fn a_type_in_another_topic_can_be_ignored() {
 /// The old instance gets the events of a topic that only the withdrawn version has named.
 #[tokio::test(start_paused = true)]
 async fn an_old_version_takes_its_type_from_no_new_topic() {
-    let (cluster, calls) = (TestNode::builder().start_cluster(1).await, Calls::default());
+    let cluster = TestNode::builder().start_cluster(1).await;
+    let calls = Calls::default();
     let credential = cluster.create_credential("jobs", &["jobs=jobs,audits"], &[]).await;
     let _old = cluster.start_instance(&credential, calls.service::<Plain>()).await.unwrap();
     cluster.wait_until_settled(GROUP).await;
